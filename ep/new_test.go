@@ -364,6 +364,18 @@ func TestOverlappingStepsContinue(t *testing.T) {
 	})
 }
 
+func TestRanksMustAgreeOnRoundScales(t *testing.T) {
+	onRanks(t, 2, pg.Config{}, func(ctx context.Context, w *pg.World) error {
+		cfg := small(t, 2, 1, Rerun)
+		cfg.FP8, cfg.RoundScales = true, w.Rank() == 1
+		_, err := New(ctx, w.Group, cfg)
+		if m, ok := errors.AsType[*ErrMismatch](err); !ok || m.Field != "FP8" || m.Rank != 1 {
+			return fmt.Errorf("only rank 1 rounds its scales: %v", err)
+		}
+		return nil
+	})
+}
+
 func TestNewOnASubgroupAndBadConfigurations(t *testing.T) {
 	onRanks(t, 3, pg.Config{}, func(ctx context.Context, w *pg.World) error {
 		g, err := w.Sub(ctx, []int{0, 2}, pg.Options{})

@@ -150,13 +150,14 @@ func (c *Client) Stats() Stats {
 
 // Close ends the running calls with ErrClosed and withdraws the client's segments. A client with a disk first waits up to 10 seconds for
 // the objects in its memory to be offloaded, and writes them itself if the master is gone. Hard pins that remain get 10 seconds to move
-// to other clients. The other replicas in its memory are lost: call Segment.Drain first to keep them. Close is idempotent.
+// to other clients, and the error is ErrPinsLost if some still remain. The other replicas in its memory are lost: call
+// Segment.Drain first to keep them. Close is idempotent.
 func (c *Client) Close() (err error) {
 	c.closeOnce.Do(func() {
-		c.saveMemory()
+		unsaved := c.saveMemory()
 		c.closed.Store(true)
 		if c.owner != nil {
-			err = c.owner.Close()
+			err = c.closeOwner(unsaved)
 		}
 		if c.link != nil {
 			c.link.Close()

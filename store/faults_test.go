@@ -40,10 +40,12 @@ type cluster struct {
 	relay     *relay // of the first owner
 	workers   [3]*process
 	ended     []*process // workers
+	noVerify  bool       // the workers skip checksums, which would hide a read under a broken lease
 }
 
-func newCluster(t *testing.T, withLoopDevice bool) *cluster {
+func newCluster(t *testing.T, withLoopDevice, noVerify bool) *cluster {
 	c := &cluster{t: t, masterCfg: master.Config{Dir: t.TempDir(), LeaseTime: 100 * time.Millisecond}, secondDir: t.TempDir()}
+	c.noVerify = noVerify
 	c.master = startMaster(t, c.masterCfg)
 	c.masterCfg.Listen = c.master.address
 	c.observer, c.relay = open(t, store.Config{Master: c.master.address, Timeout: patience}), newRelay(t, c.master.address)
@@ -84,6 +86,7 @@ func (c *cluster) segments() int { return 2*len(c.owners) + 1 }
 
 func (c *cluster) startWorker(i int) {
 	cfg := store.Config{Master: c.masterCfg.Listen, Links: []string{"auto", "auto", "tcp"}[i], Timeout: patience}
+	cfg.NoVerify = c.noVerify
 	c.workers[i] = startProcess(c.t, "workload", cfg)
 }
 
@@ -224,8 +227,13 @@ func (c *cluster) heal() {
 var faultFilter = flag.String("faults", "", "inject only the kinds of fault whose names match this pattern")
 
 // checkUnderFaults injects so many faults, every kind once before any is repeated, and checks the history of every key.
+// It does so with checksums, and again without them.
 func checkUnderFaults(t *testing.T, total int, withLoopDevice bool) {
-	c := newCluster(t, withLoopDevice)
+	t.Run("checksums", func(t *testing.T) { injectFaults(t, newCluster(t, withLoopDevice, false), total) })
+	t.Run("NoVerify", func(t *testing.T) { injectFaults(t, newCluster(t, withLoopDevice, true), total) })
+}
+
+func injectFaults(t *testing.T, c *cluster, total int) {
 	faults := c.faults()
 	kinds := slices.DeleteFunc(slices.Collect(maps.Keys(faults)), func(what string) bool { return !regexp.MustCompile(*faultFilter).MatchString(what) })
 	require.NotEmpty(t, kinds)

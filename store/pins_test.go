@@ -120,3 +120,35 @@ func TestOwnersThatStopInTurnSaveTheirOwnPins(t *testing.T) {
 		require.Equal(t, pinned, present(t, p.withDisks("first", 0, mib, dirs[0]), pinned))
 	}
 }
+
+func TestCloseReportsLostPins(t *testing.T) {
+	t.Parallel()
+	for why, stopMaster := range map[string]bool{"add another owner": false, "no master answers": true} {
+		p := newPool(t, master.Config{})
+		c := p.withDisks("only", mib, 0)
+		putAll(t, c, names("pinned", 3), hard)
+		putAll(t, c, names("cached", 5), plain)
+		if stopMaster {
+			require.NoError(t, p.master.Close())
+			eventually(t, "the client has noticed", func() bool { return !c.Connected() })
+		}
+		err := c.Close()
+		require.ErrorIs(t, err, store.ErrPinsLost)
+		require.ErrorContains(t, err, ": 3 in the memory of only")
+		require.ErrorContains(t, err, why)
+	}
+}
+
+func TestCloseReportsPinsThatADiskHasNoRoomFor(t *testing.T) {
+	t.Parallel()
+	p, dir := newPool(t, master.Config{OffloadOnEvict: true}), t.TempDir()
+	c, pinned := p.withDisks("a", mib, 64*kib, dir), names("pinned", 40)
+	putAll(t, c, pinned, hard)
+	require.NoError(t, p.master.Close())
+	err := c.Close()
+	require.ErrorIs(t, err, store.ErrPinsLost)
+	p.start()
+	kept := present(t, p.withDisks("a", 0, 64*kib, dir), pinned)
+	require.NotEmpty(t, kept)
+	require.ErrorContains(t, err, ": "+strconv.Itoa(len(pinned)-len(kept))+" in the memory of a")
+}

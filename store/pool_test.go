@@ -2,6 +2,7 @@ package store_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"hash/fnv"
 	"io"
@@ -81,7 +82,11 @@ func open(t testing.TB, cfg store.Config) *store.Client {
 	cfg.Log = quiet
 	c, err := store.Open(ctx, cfg)
 	require.NoError(t, err)
-	t.Cleanup(func() { require.NoError(t, c.Close()) })
+	t.Cleanup(func() {
+		if err := c.Close(); !errors.Is(err, store.ErrPinsLost) { // the pool ends with the test
+			require.NoError(t, err)
+		}
+	})
 	return c
 }
 

@@ -8,7 +8,6 @@ import (
 	"slices"
 	"sync"
 	"syscall"
-	"time"
 
 	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/compute/gpu"
@@ -219,61 +218,6 @@ func partIDs(segments ...*Segment) (ids []string) {
 		}
 	}
 	return ids
-}
-
-// saveTime is how long Close waits for the objects in memory to reach a disk.
-const saveTime = 10 * time.Second
-
-// saveMemory keeps what it can of a closing client's memory: all of it on disks, or else the hard pins.
-func (c *Client) saveMemory() {
-	all := c.Segments()
-	memory := slices.DeleteFunc(slices.Clone(all), (*Segment).Disk)
-	if len(memory) == 0 || len(memory) < len(all) && c.saveToDisk(memory) {
-		return
-	}
-	pinned := slices.ContainsFunc(memory, func(s *Segment) bool {
-		return slices.ContainsFunc(s.parts, (*owner.Segment).MayHoldPins)
-	})
-	if !pinned || c.embedded != nil || !c.Connected() {
-		return
-	}
-	s, err := c.link.Session(context.Background(), time.Now())
-	if err == nil && s.Supports(protocol.MinorPins) {
-		q := protocol.Query{Drop: partIDs(memory...), PinsOnly: true}
-		_, err = s.Query(context.Background(), time.Now().Add(saveTime), protocol.Drain, q)
-	}
-	if err != nil {
-		c.cfg.Log.Warn("not all hard-pinned objects in memory have reached another client", "reason", err)
-	}
-}
-
-// saveToDisk offloads the objects that are only in a client's memory. The master directs that if it answers.
-// Otherwise the client's own owner writes them. done is false if the master might still move some elsewhere.
-func (c *Client) saveToDisk(memory []*Segment) (done bool) {
-	var err error
-	alone := !c.Connected()
-	if !alone {
-		alone, err = c.offload(memory)
-	}
-	if alone {
-		ctx, cancel := context.WithTimeout(context.Background(), saveTime)
-		defer cancel()
-		err = c.owner.Save(ctx)
-	}
-	if err != nil {
-		c.cfg.Log.Warn("not all objects in memory have reached a disk", "reason", err)
-	}
-	return alone || err == nil
-}
-
-// offload asks the master to drain memory segments onto disks. gone is true if that failed because the master is no longer there.
-func (c *Client) offload(memory []*Segment) (gone bool, err error) {
-	deadline := time.Now().Add(saveTime)
-	s, err := c.link.Session(context.Background(), time.Now())
-	if err == nil {
-		_, err = s.Query(context.Background(), deadline, protocol.Drain, protocol.Query{Drop: partIDs(memory...), DiskOnly: true})
-	}
-	return errors.Is(err, ErrUnavailable) && (time.Now().Before(deadline) || !errors.As(err, new(*protocol.RemoteError))), err
 }
 
 // Unmount withdraws the segment, and loses the replicas in it. When it returns, nothing accesses the memory any more. It is idempotent.

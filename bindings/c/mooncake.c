@@ -86,9 +86,7 @@ int serry_mooncake_tasks_free(uint64_t engine, uint64_t batch) { return refused(
 
 int64_t serry_mooncake_store_open(const char *config, uint64_t engine) { return refused() ? -1 : goMooncakeStoreOpen(config, engine); }
 
-void serry_mooncake_store_close(uint64_t store) {
-  if (!is_forked()) goMooncakeStoreClose(store);
-}
+int serry_mooncake_store_close(uint64_t store) { return is_forked() ? 0 : goMooncakeStoreClose(store); }
 
 int64_t serry_mooncake_store_one(uint64_t store, int op, const void *key, size_t key_bytes, const void *data, uint64_t bytes,
                                  const void *options, uint64_t *handle) {

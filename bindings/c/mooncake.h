@@ -59,7 +59,8 @@ SERRY_API int serry_mooncake_tasks_free(uint64_t engine, uint64_t batch);
 
 /* config is the JSON of mooncakeStoreConfig. engine is 0 or a handle of serry_mooncake_open. It returns a handle or a code. */
 SERRY_API int64_t serry_mooncake_store_open(const char *config, uint64_t engine);
-SERRY_API void serry_mooncake_store_close(uint64_t store);
+/* It returns 0, or a negative code if hard pins were lost. The store is closed either way. */
+SERRY_API int serry_mooncake_store_close(uint64_t store);
 
 /* handle is NULL, or points to a lease: LEASE sets it, and GET reads that version and releases it. */
 SERRY_API int64_t serry_mooncake_store_one(uint64_t store, int op, const void *key, size_t key_bytes, const void *data, uint64_t bytes,

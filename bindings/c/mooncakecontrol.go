@@ -64,6 +64,13 @@ func (x *mooncakeStore) control(ctx context.Context, r *mooncakeRequest) (any, e
 		return nil, x.register(r.Address, r.Size)
 	case "unregister":
 		return nil, x.unregister(r.Address)
+	case "drain_memory":
+		for _, s := range x.Segments() {
+			if !s.Disk() {
+				x.drain(ctx, s, time.Duration(r.Seconds)*time.Second)
+			}
+		}
+		return nil, nil
 	case "unmount":
 		return nil, x.unmount(ctx, r.Segment, time.Duration(r.Seconds)*time.Second)
 	}
@@ -106,11 +113,16 @@ func (x *mooncakeStore) unmount(ctx context.Context, id string, grace time.Durat
 		return fmt.Errorf("%w: this store has no segment %q", store.ErrNoSegment, id)
 	}
 	if grace > 0 {
-		ctx, cancel := context.WithTimeout(ctx, grace)
-		defer cancel()
-		if err := segments[i].Drain(ctx); err != nil {
-			x.log.Warn("mooncake.store: some objects are lost with the unmounted segment", "segment", id, "err", err)
-		}
+		x.drain(ctx, segments[i], grace)
 	}
 	return segments[i].Unmount()
+}
+
+// drain spends up to the grace period on moving a segment's objects elsewhere.
+func (x *mooncakeStore) drain(ctx context.Context, s *store.Segment, grace time.Duration) {
+	ctx, cancel := context.WithTimeout(ctx, grace)
+	defer cancel()
+	if err := s.Drain(ctx); err != nil {
+		x.log.Warn("mooncake.store: some objects were not moved out of a segment that leaves", "segment", s.ID(), "err", err)
+	}
 }

@@ -104,7 +104,7 @@ func goMooncakeStoreOpen(config C.text_in, shared C.uint64_t) (handle C.int64_t)
 			return C.int64_t(id)
 		}
 	}
-	x.shut()
+	_ = x.shut()
 	x.log.Error("mooncake.store: setup failed", "local_hostname", c.Hostname, "err", err)
 	return C.int64_t(mooncakeCode(err))
 }
@@ -190,26 +190,32 @@ func (x *mooncakeStore) setupCXL(c mooncakeStoreConfig, shared C.uint64_t) error
 	return err
 }
 
-func (x *mooncakeStore) shut() {
+// shut closes the store. It returns the error of a loss of hard pins, which the client has logged.
+func (x *mooncakeStore) shut() (lost error) {
 	if x.outage != nil {
 		x.outage.stop()
 	}
 	if x.Client != nil {
-		if _, err := x.close(); err != nil {
+		_, err := x.close()
+		if errors.Is(err, store.ErrPinsLost) {
+			lost = err
+		} else if err != nil {
 			x.log.Warn("mooncake.store: close", "err", err)
 		}
 	}
 	if x.engine != nil {
 		_ = x.engine.Close()
 	}
+	return lost
 }
 
 //export goMooncakeStoreClose
-func goMooncakeStoreClose(id C.uint64_t) {
+func goMooncakeStoreClose(id C.uint64_t) (code C.int) {
 	defer caught(new(C.int), nil)
 	if x, ok := get[*mooncakeStore](uint64(id)); ok {
-		x.shut()
+		code = C.int(mooncakeCode(x.shut()))
 	}
+	return code
 }
 
 // withMooncakeStore runs f on the store behind a handle, and returns Mooncake's code for its error.

@@ -72,7 +72,8 @@ SERRY_API int serry_kv_describe(serry_kv kv, serry_kv_info *info, serry_error *e
 /* serry_kv_mount_disk contributes one more disk until the client is closed. path and bytes are as disk_dir and disk_bytes. */
 SERRY_API int serry_kv_mount_disk(serry_kv kv, const char *path, uint64_t bytes, serry_error *error);
 
-/* serry_kv_close ends the client's calls, leases and uploads, unregisters its buffers, and withdraws its memory with the replicas in it. */
+/* serry_kv_close ends the client's calls, leases and uploads, unregisters its buffers, and withdraws its memory with the replicas in it.
+ * It fails if hard pins in that memory could be neither moved nor saved. The client is closed all the same. */
 SERRY_API int serry_kv_close(serry_kv kv, serry_error *error);
 
 /* Registered buffers save system calls, and a copy over RDMA. They must not overlap, and must stay mapped until they are unregistered. */

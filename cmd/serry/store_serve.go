@@ -30,7 +30,7 @@ A disk that cannot be opened is left out with a warning, and the pool's status s
 On the first signal the objects in its memory are copied to other clients or to a disk, for up to --grace: hard pins first,
 then the most recently used. In a full pool it waits for half of that time for a replacement to join, and then evicts. A second
 signal skips this. With --disk, what is still only in memory is then written there for up to 10 s, also if the master has
-stopped. Objects without another copy are lost.`
+stopped. Objects without another copy are lost. If that may include hard pins, it says how many, and the exit code is 1.`
 
 // serveFlags are the flags of serry store serve that are not in store.Config.
 type serveFlags struct {
@@ -135,7 +135,12 @@ func (v *serveFlags) run(cmd *cobra.Command, s *signals) (err error) {
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, client.Close()) }()
+	defer func() {
+		err = errors.Join(err, client.Close())
+		if errors.Is(err, store.ErrPinsLost) { // or it would pass for the effect of the signal
+			err = &exitCode{exitFailed, err}
+		}
+	}()
 	if err := v.mountDisks(s.ctx, client, cmd.ErrOrStderr()); err != nil {
 		return err
 	}

@@ -274,3 +274,14 @@ func TestStoreUsage(t *testing.T) {
 		require.Contains(t, out.String(), want, line)
 	}
 }
+
+func TestStoreServeFailsIfItLosesAHardPin(t *testing.T) {
+	p := &testPool{t: t}
+	p.startMaster("--dir", t.TempDir(), "--listen", freePort(t))
+	owner, out := p.serve("--memory 8MiB --grace 0")
+	p.store(0, "value", "put a --pin hard")
+	require.NoError(t, owner.Process.Signal(syscall.SIGTERM))
+	require.Equal(t, exitFailed, exitCodeOf(t, owner, out), out)
+	require.Contains(t, out.String(), "hard pins were lost: 1 in the memory of")
+	p.stop(p.master, p.output)
+}

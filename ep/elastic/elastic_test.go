@@ -52,6 +52,7 @@ type cluster struct {
 	hot             atomic.Int32 // 1 + the expert that most tokens choose
 	storageReads    atomic.Int64 // the calls of Config.Load after the start
 	storageDown     atomic.Bool
+	storageChanged  atomic.Bool // it has other weights than at the start
 	storageFailures atomic.Int64
 	allowMissing    atomic.Bool
 	unfreed         atomic.Int64
@@ -120,7 +121,11 @@ func (c *cluster) serve(x *rank, r int, joining bool) error {
 			c.storageReads.Add(1)
 		}
 		c.unfreed.Add(1)
-		return bytes.Clone(weights[l][e]), nil
+		loaded := bytes.Clone(weights[l][e])
+		if c.storageChanged.Load() {
+			loaded[0] ^= 2 // no token reads this byte
+		}
+		return loaded, nil
 	}
 	if !joining {
 		cfg.Initial, _ = route.Contiguous(experts, c.size, c.replicas)
@@ -318,6 +323,24 @@ func TestDamagedWeightsAreNotCopied(t *testing.T) {
 	c.storageDown.Store(false)
 	c.untilSafe()
 	require.EqualValues(t, 1, c.storageReads.Load())
+}
+
+func TestChangedWeightsInStorageAreNotLoaded(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3, 2, Config{Slots: 8})
+	c.storageChanged.Store(true)
+	var damaged int
+	c.on(0, func(m *Manager) { // so that the copy fails, and rank 1 turns to the storage
+		damaged = slices.IndexFunc(m.Placement(0).Replicas, func(ranks []int) bool { return slices.Equal(ranks, []int{0, 2}) })
+		m.Expert(0, damaged)[0] ^= 1
+	})
+	c.kill(2)
+	layouts := c.until("a second load, or a repair", func(s Status, active pg.Set) bool {
+		return c.storageReads.Load() > 1 || active.Len() == 2 && s.SurvivesRank
+	})
+	require.NotContains(t, layouts[0][1], damaged)
+	c.storageChanged.Store(false)
+	c.untilSafe()
 }
 
 func TestRebalancesWhileServing(t *testing.T) {

@@ -1,6 +1,7 @@
 package catalog
 
 import (
+	"cmp"
 	"math"
 	"slices"
 	"time"
@@ -174,16 +175,19 @@ func (e *evictor) fromDisk(s *segment, bytes uint64) {
 
 // dropOldest removes one object from all tiers, and reports whether there was one.
 func (e *evictor) dropOldest() bool {
-	s := e.oldestOf(e.c.Owners.mounted)
-	if s == nil || e.c.policy.NoEviction {
-		return false
+	for range maxSkips {
+		s := e.oldestOf(e.c.Owners.mounted)
+		if s == nil || e.c.policy.NoEviction {
+			return false
+		}
+		id := e.c.replicas.At(cmp.Or(s.lists[unpinned].tail, s.lists[softPinned].tail)).object
+		if e.c.objects.At(id).readers == 0 {
+			e.evictWhole(id)
+			return true
+		}
+		e.c.beginLap(id, 0) // it is being read, so it counts as used now
 	}
-	rid := s.lists[unpinned].tail
-	if rid == 0 {
-		rid = s.lists[softPinned].tail
-	}
-	e.evictWhole(e.c.replicas.At(rid).object)
-	return true
+	return false
 }
 
 // evictWhole removes an object from all tiers.

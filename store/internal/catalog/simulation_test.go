@@ -26,7 +26,7 @@ import (
 
 // The simulation runs a catalog against owners whose messages are delayed at random, with the faults of faults_test.go between any
 // two messages. It checks that no client sees an old version, that no space or version is given out twice, that nothing is dropped
-// without a reason, that queued copies are made, and that all sums and lists agree.
+// without a reason, that queued copies are made, and that all sums and lists agree. guards_test.go checks leases and fences.
 
 const (
 	simKeys   = 12
@@ -76,6 +76,7 @@ type simOwner struct {
 	impairments
 }
 
+// simPut is a put or a lease.
 type simPut struct {
 	hold   uint64
 	key    int
@@ -96,7 +97,8 @@ type simulation struct {
 	phase   int // of the current round
 	changes []journal.Change
 	puts    []simPut
-	leases  []uint64
+	leases  []simPut
+	zombies []simPut // abandoned puts, whose writers may still write
 	wipe    *Wipe
 	drain   *Drain
 	answers []func() bool // each is called until it has been given
@@ -158,7 +160,7 @@ func (s *simulation) startMaster() {
 	l.SetQuota("t", int64(s.random.IntN(2))*simMemory)
 	s.apply(l.Changes())
 	s.c, s.now, s.phase, s.changes = New(s.policy, l, s.random.Uint64()), 0, 0, nil
-	s.puts, s.leases, s.answers, s.wipe, s.drain = nil, nil, nil, nil, nil
+	s.puts, s.leases, s.zombies, s.answers, s.wipe, s.drain = nil, nil, nil, nil, nil, nil
 	s.owed, s.c.Owners.purgeStep = map[uint64]uint64{}, s.purgeStep
 	s.client, err = s.c.Clients.Open("t", "client")
 	require.NoError(s.t, err)
@@ -370,6 +372,9 @@ func (s *simulation) commit() {
 			}
 		}
 	}
+	if e.Action == protocol.Abandon {
+		s.zombies = append(s.zombies, put)
+	}
 	s.puts = s.puts[1:]
 }
 
@@ -386,7 +391,7 @@ func (s *simulation) lookup(n int) {
 			require.NotNil(s.t, s.c.Owners.find(at.Segment), "a replica is in a segment that has left")
 		}
 		s.answer(round, n, layout.Version)
-		s.leases, s.shown = append(s.leases, s.ids), s.shown+1
+		s.leases, s.shown = append(s.leases, simPut{s.ids, n, layout}), s.shown+1
 	}
 }
 
@@ -419,11 +424,12 @@ func (s *simulation) stepClient() {
 	switch draw := s.random.IntN(100); {
 	case s.c.Owners.Recovering():
 	case draw < 20:
-		s.begin(n)
+		s.keepLeased(func() { s.begin(n) })
+		s.auditSpace()
 	case draw < 45 && len(s.puts) > 0:
 		s.commit()
 	case draw < 70 && len(s.leases) > 0:
-		s.c.Clients.end(s.client, s.leases[0])
+		s.c.Clients.end(s.client, s.leases[0].hold)
 		s.leases = s.leases[1:]
 	case draw < 90:
 		s.lookup(n)
@@ -456,7 +462,7 @@ func (s *simulation) step(active bool) {
 		s.stepClient()
 	case draw < 230:
 		s.restore()
-		s.c.Tick()
+		s.keepLeased(func() { s.c.Tick() })
 	case draw < 330:
 		s.stepRound()
 	case o.owner != nil || !active || s.random.IntN(60) == 0:
@@ -469,6 +475,7 @@ func (s *simulation) step(active bool) {
 // audit computes every sum again.
 func (s *simulation) audit() {
 	s.auditWatch()
+	s.auditSpace()
 	c := s.c
 	type sums struct {
 		bytes, pinned, disk uint64
@@ -557,6 +564,7 @@ func simulate(t *testing.T, seed uint64) (refusals int) {
 	}
 
 	s.c.Clients.Heartbeat(s.client, s.ids, nil)
+	s.leases = nil
 	finishWipe(s.c.NewWipe("t", regexp.MustCompile(""), false))
 	empty := func() bool {
 		return s.c.objects.Len()+s.c.replicas.Len()+s.c.ledger.Tombstones()+len(s.c.groups) == 0 && len(s.c.ledger.Absent()) == 0

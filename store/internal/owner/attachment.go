@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/device/host"
@@ -36,6 +37,8 @@ type attachment struct {
 	scratch codec.Encoder
 	added   bool // an Add on this connection has started the last range of tier.settled
 
+	sessionEnd atomic.Int64 // the host.Nanotime at which the session ended, or 0
+
 	unmounts []chan struct{} // one for each unanswered Unmount, in order; closed when the master answers
 }
 
@@ -53,6 +56,7 @@ func (t *tier) attach(s *session.Session) error {
 		defer context.AfterFunc(ctx, func() { time.AfterFunc(lingerTime, func() { _ = conn.Close() }) })()
 	}
 	a := &attachment{owner: o, tier: t, session: s, conn: conn, out: rpc.NewOutbox(conn)}
+	defer context.AfterFunc(s.Context(), func() { a.sessionEnd.Store(host.Nanotime()) })()
 	a.fetches.init(a)
 	a.syncer.attachment = a
 	t.mu.Lock()
@@ -71,6 +75,7 @@ func (t *tier) attach(s *session.Session) error {
 	a.syncer.running.Wait()
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	a.endTenure()
 	a.fetches.stop(nil)
 	a.flushDeletes()
 	for _, answered := range a.unmounts {
@@ -105,6 +110,7 @@ func (a *attachment) serve() error {
 // runAll runs the commands of a frame, and reports whether they were well-formed.
 func (a *attachment) runAll(body []byte) bool {
 	defer a.out.Flush()
+	received := host.Nanotime()
 	a.tier.mu.Lock()
 	defer a.tier.mu.Unlock()
 	d := codec.Decoder{Rest: body}
@@ -115,7 +121,7 @@ func (a *attachment) runAll(body []byte) bool {
 		}
 	}
 	a.fetches.launch()
-	a.tier.heardAt = host.Nanotime()
+	a.extendTenure(received)
 	return !d.Bad
 }
 
@@ -150,6 +156,7 @@ func (a *attachment) run(m *protocol.Message) {
 	switch {
 	case s == nil: // the segment was withdrawn, and the master has not seen the Unmount yet
 	case m.Op == protocol.Accept:
+		a.noteAccepted(s)
 		a.report(s, m.Pool)
 	case m.Op == protocol.Reject:
 		a.startAnew(s, m.Pool)
@@ -161,7 +168,7 @@ func (a *attachment) run(m *protocol.Message) {
 	case m.Op == protocol.Revise:
 		a.revise(s, m.Number)
 	case m.Op == protocol.Ready:
-		s.refusals, s.readyAt = 0, host.Nanotime()
+		s.refusals, s.mounting = 0, false
 		s.finishMount(nil)
 		o.health.clear(s.dir)
 	case m.Op == protocol.Busy:
@@ -219,7 +226,8 @@ func (a *attachment) mount(s *Segment) {
 			return
 		}
 	}
-	s.published, s.readyAt = true, 0
+	s.published = true
+	a.noteOffered(s)
 	a.send(protocol.Message{Op: protocol.Mount, Segment: s.ID(), Pool: s.pool, Mount: info, Key: s.key, Number: s.revision})
 	if info.Disk && a.session.Supports(protocol.MinorDisks) {
 		a.send(protocol.Message{Op: protocol.Located, Segment: s.ID(), Disk: protocol.DiskHealth{Path: s.dir}})
@@ -280,6 +288,10 @@ func (a *attachment) report(s *Segment, pool protocol.ID) {
 			return
 		}
 	}
+	if s.volume != nil && !a.awaitMemory() {
+		return
+	}
+	s.joinedAt = s.offeredAt
 	a.send(protocol.Message{Op: protocol.Mounted, Segment: s.ID()})
 }
 

@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/internal/base/bug"
@@ -43,6 +44,12 @@ type Owner struct {
 	staging staging
 	sums    blockSums
 	health  health
+
+	pinsAdded atomic.Int64 // the hard-pinned pieces that the memory has been given
+
+	// memory.mu guards these.
+	pinsLost    int // the hard pins that Close has found unsaved
+	pinsInDoubt int // those that Save has written, and that the next master may drop
 
 	mu    sync.Mutex // guards disks; never held during I/O
 	disks []*Segment // each has a tier of its own
@@ -135,7 +142,7 @@ func (o *Owner) Remove(segments ...*Segment) error {
 // Close withdraws all segments.
 func (o *Owner) Close() error {
 	o.cancel() // the connections stay open for lingerTime, which is enough for the Unmounts below
-	err := errors.Join(o.memory.close(), o.closeDisks(func(*Segment) bool { return true }))
+	err := errors.Join(o.withdrawMemory(), o.closeDisks(func(*Segment) bool { return true }))
 	if o.link != nil {
 		<-o.memory.done
 	}
@@ -154,7 +161,7 @@ func (o *Owner) closeDisks(chosen func(*Segment) bool) (err error) {
 			closing[s] = done
 			go func() {
 				defer bug.Caught()
-				err := s.tier.close()
+				err := s.tier.close(func(*Segment) {})
 				<-s.tier.done
 				done <- err
 			}()

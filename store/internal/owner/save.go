@@ -18,7 +18,7 @@ import (
 // An owner that stops without a master writes its memory to its own disks. Three rules keep that from bringing a removed value back:
 //
 //   - The master's ledger applies the removals that an owner's memory has missed to that owner's disks too (package ledger).
-//   - Memory is saved only if it was still in the pool after the disk last mounted, so that the ledger knew of both.
+//   - Memory is saved only if it was still in the pool after the disk last mounted, so that the ledger knew of both (tenure.go).
 //   - A piece is left out while older versions of its key may exist, because a disk cannot record that.
 //     Hard pins are saved anyway, and count as such pieces when the disk mounts (Piece.AlwaysSaved).
 
@@ -28,6 +28,9 @@ const (
 	// saveBytes bounds the total size of the workers' buffers.
 	saveBytes = 256 << 20
 )
+
+var errNoDisk = errors.New("no disk of this owner may take them: each has failed, was drained, " +
+	"or was not in the pool together with the memory, or the master was of an older release")
 
 // settledVersions holds the versions for which the master has confirmed that all older ones are gone, so that their Piece.Replaces can be
 // ignored. It has one range for each connection to a master.
@@ -49,12 +52,12 @@ func (x settledVersions) contains(version uint64) bool {
 type unsaved struct {
 	protocol.Piece
 	from *Segment
+	to   []*Segment // the disks to which it may be saved
 }
 
 // saver writes pieces to the disks of their owner.
 type saver struct {
 	mayEvict bool
-	disks    []*Segment
 
 	mu      sync.Mutex
 	victims map[*Segment][]protocol.Piece // what each disk may evict, oldest first
@@ -71,49 +74,37 @@ func (o *Owner) Save(ctx context.Context) error {
 		return fmt.Errorf("the connection to the master has not ended: %w", ctx.Err())
 	}
 	disks = slices.DeleteFunc(disks, func(s *Segment) bool { return !s.tier.stopped(ctx) || s.released })
-	pieces, left := o.unsavedPieces(disks)
 	x := saver{mayEvict: o.memory.mayEvict, victims: map[*Segment][]protocol.Piece{}}
-	x.disks = slices.DeleteFunc(disks, func(s *Segment) bool { return !o.memory.maySaveTo(s) })
+	pieces, left := o.unsavedPieces(disks)
 	if len(pieces)+left == 0 {
 		return nil
-	}
-	if len(x.disks) == 0 {
-		return fmt.Errorf("%d stripes are only in memory, and the last master has not used a disk of this owner, or is of an older release", len(pieces)+left)
 	}
 	saved, err := x.writeAll(ctx, pieces)
 	if left > 0 {
 		err = errors.Join(err, fmt.Errorf("%d that replace other values were left out, because the master had not confirmed that those are gone; put them again", left))
 	}
 	if err != nil {
-		return fmt.Errorf("%d of %d stripes were saved without the master: %w", saved, len(pieces)+left, err)
+		err = fmt.Errorf("%d of %d stripes were saved without the master: %w", saved, len(pieces)+left, err)
 	}
-	return nil
+	return errors.Join(err, o.checkLatePins(disks))
 }
 
 // MayHoldPins reports whether a memory segment has ever been given a hard-pinned piece.
 func (s *Segment) MayHoldPins() bool { return s.pinned.Load() }
-
-// maySaveTo reports whether this memory tier may be saved to disk d. It may if the last master's ledger keeps, for d, the removals that the
-// memory has missed. Both tiers must have stopped.
-func (t *tier) maySaveTo(d *Segment) bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	otherPool := slices.ContainsFunc(t.segments, func(s *Segment) bool { return s.readyAt != 0 && s.pool != d.pool })
-	return t.maySave && d.tier.maySave && d.readyAt != 0 && d.readyAt < t.heardAt && !d.drained && !otherPool
-}
 
 // unsavedPieces returns the pieces that no disk has, in the order in which to save them. left counts those that must not be saved.
 func (o *Owner) unsavedPieces(disks []*Segment) (pieces []unsaved, left int) {
 	o.memory.mu.Lock()
 	defer o.memory.mu.Unlock()
 	for _, s := range o.memory.segments {
+		to := slices.DeleteFunc(slices.Clone(disks), func(d *Segment) bool { return !s.maySaveTo(d) })
 		for p := range s.all() {
 			switch {
-			case slices.ContainsFunc(disks, func(d *Segment) bool { _, has := d.volume.Piece(p.PieceID); return has }):
-			case s.readyAt == 0, p.Replaces && !p.AlwaysSaved() && !o.memory.settled.contains(p.Version):
+			case anyHas(disks, p.PieceID):
+			case p.Replaces && !p.AlwaysSaved() && !o.memory.settled.contains(p.Version):
 				left++
 			default:
-				pieces = append(pieces, unsaved{p, s})
+				pieces = append(pieces, unsaved{p, s, to})
 			}
 		}
 	}
@@ -162,6 +153,9 @@ func (x *saver) writeAll(ctx context.Context, pieces []unsaved) (int64, error) {
 // write saves a piece on a disk that has room, or else on one that can evict for it. turn rotates the disk that is tried first. As in a
 // fetch, the piece goes through a buffer.
 func (x *saver) write(p *unsaved, turn int, buffer []byte) error {
+	if len(p.to) == 0 {
+		return errNoDisk
+	}
 	data := buffer[:p.Bytes()]
 	err := p.from.use(func() error {
 		copy(data, p.from.bytesOf(&p.Piece))
@@ -171,8 +165,8 @@ func (x *saver) write(p *unsaved, turn int, buffer []byte) error {
 		return err
 	}
 	for _, evict := range []bool{false, true} {
-		for i := range x.disks {
-			d := x.disks[(turn+i)%len(x.disks)]
+		for i := range p.to {
+			d := p.to[(turn+i)%len(p.to)]
 			err = d.use(func() error {
 				err := d.volume.Put(p.Piece, data)
 				for evict && errors.Is(err, protocol.ErrNoSpace) && x.evict(d, &p.Piece) {

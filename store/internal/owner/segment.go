@@ -24,8 +24,15 @@ type Segment struct {
 	tier     *tier
 	pool     protocol.ID // zero until a master has recorded the segment
 	revision uint64      // the last revision of the master's state that the segment was told
-	readyAt  int64       // the host.Nanotime at which the last master sent Ready; 0 while a mount is pending
 	drained  bool
+
+	// What Save needs to know about its mounts (see tenure.go). The times are host.Nanotimes.
+	offeredAt       int64       // when its last Mount was sent
+	joinedAt        int64       // the offeredAt of the last mount whose report was complete, or 0
+	inPoolUntil     int64       // the last time at which it counts as known to a master, or 0
+	acceptedOn      *attachment // the live connection on which a master has accepted it, or nil
+	mounting        bool        // it has been offered since its last Ready
+	pinsBeforeMount int64       // Owner.pinsAdded when mounting was set
 
 	memory    []byte
 	key       transfer.Key
@@ -46,6 +53,8 @@ type Segment struct {
 
 	access   sync.RWMutex // read-locked by goroutines that use the memory or the disk without the tier's lock
 	released bool
+
+	withdrawn atomic.Bool // like released, for those who cannot wait for a lock
 }
 
 func newSegment(id protocol.ID) *Segment {
@@ -87,6 +96,7 @@ func (s *Segment) register(engine *transfer.Engine) (err error) {
 }
 
 func (s *Segment) release(engine *transfer.Engine) error {
+	s.withdrawn.Store(true)
 	if s.volume == nil {
 		_ = engine.Unregister(s.key) // fails only if the engine is closed
 	}
@@ -121,6 +131,7 @@ func (s *Segment) reset() error {
 	}
 	clear(s.pieces)
 	s.pool, s.revision = protocol.ID{}, 0
+	s.joinedAt, s.inPoolUntil, s.acceptedOn = 0, 0, nil
 	s.id.Store(&id)
 	return nil
 }
@@ -146,7 +157,7 @@ func (s *Segment) add(p *protocol.Piece, scratch *codec.Encoder) {
 	*scratch = (*scratch)[:0]
 	p.Encode(scratch)
 	if p.Pin == info.HardPin {
-		s.pinned.Store(true)
+		s.notePin()
 	}
 	s.prefault(p.Offset + p.Bytes())
 	s.piecesMu.Lock()
@@ -183,10 +194,12 @@ func (s *Segment) all() iter.Seq[protocol.Piece] {
 			offset  uint64
 			encoded []byte
 		}
+		s.piecesMu.Lock()
 		entries := make([]entry, 0, len(s.pieces))
 		for _, b := range s.pieces {
 			entries = append(entries, entry{protocol.DecodePiece(&codec.Decoder{Rest: b}).Offset, b})
 		}
+		s.piecesMu.Unlock()
 		slices.SortFunc(entries, func(a, b entry) int { return cmp.Compare(a.offset, b.offset) })
 		for _, e := range entries {
 			if !yield(protocol.DecodePiece(&codec.Decoder{Rest: e.encoded})) {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/store/internal/protocol"
+	"github.com/serry-project/serry/store/internal/session"
 )
 
 // tier is an owner's memory, or one of its disks. Each tier has its own lock and its own connection, and the master tracks the health of
@@ -25,11 +26,14 @@ type tier struct {
 	attached atomic.Pointer[attachment]
 	progress atomic.Uint64 // counts reported pieces
 
+	// What the disks need to know about the memory, whose lock they must not wait for.
+	acceptedBy atomic.Pointer[session.Session] // the last session to accept one of its segments
+	hasPins    atomic.Bool                     // one of its segments has had a hard pin
+
 	mu       sync.Mutex // guards the segments; it is held while commands run
 	segments []*Segment
 
 	// What Save needs to know about the last master.
-	heardAt           int64 // the host.Nanotime of its last commands
 	maySave, mayEvict bool
 	settled           settledVersions // also covers earlier masters
 }
@@ -124,6 +128,7 @@ func (t *tier) remove(s *Segment) error {
 		return nil
 	}
 	t.segments = slices.Delete(t.segments, i, i+1)
+	t.hasPins.Store(slices.ContainsFunc(t.segments, (*Segment).MayHoldPins))
 	if a := t.attached.Load(); a != nil {
 		a.fetches.stop(s)
 		a.send(protocol.Message{Op: protocol.Unmount, Segment: s.ID()})
@@ -144,10 +149,14 @@ func (t *tier) fail(s *Segment, err error) {
 	_ = t.remove(s)
 }
 
-// close withdraws all segments and ends the connection.
-func (t *tier) close() error {
+// close withdraws all segments and ends the connection. It calls before for each segment, under
+// the tier's lock.
+func (t *tier) close(before func(*Segment)) error {
 	t.cancel()
-	err := t.withdraw(func(*Segment) bool { return true })
+	err := t.withdraw(func(s *Segment) bool {
+		before(s)
+		return true
+	})
 	if a := t.attached.Load(); a != nil {
 		_ = a.conn.Close()
 	}

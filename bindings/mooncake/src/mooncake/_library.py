@@ -27,7 +27,7 @@ _FUNCTIONS: dict[str, tuple[type | None, list[type]]] = {
     "serry_mooncake_probe": (c_int, [c_uint64, c_char_p]),
     "serry_mooncake_notifications": (c_void_p, [c_uint64]),
     "serry_mooncake_store_open": (c_int64, [c_char_p, c_uint64]),
-    "serry_mooncake_store_close": (None, [c_uint64]),
+    "serry_mooncake_store_close": (c_int, [c_uint64]),
     "serry_mooncake_store_one": (c_int64, [c_uint64, c_int, c_char_p, c_size_t, c_void_p, c_uint64, c_char_p, c_void_p]),
     "serry_mooncake_store_keys": (c_int, [c_uint64, c_int, c_void_p, c_size_t, c_size_t, c_char_p, c_void_p]),
     "serry_mooncake_store_batch": (c_int, [c_uint64, c_int, c_char_p, c_char_p]),

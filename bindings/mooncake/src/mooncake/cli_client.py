@@ -115,7 +115,9 @@ def main() -> None:
             web.sleep_until_interrupted()
         for number in signal.SIGINT, signal.SIGTERM:
             signal.signal(number, signal.SIG_DFL)
-        store._mounts.unmount_memory(_GRACE_SECONDS)
+        store._client.control("drain_memory", seconds=_GRACE_SECONDS)
+        if store.close():
+            sys.exit("mooncake_client: hard pins were lost; the reason is above")
 
 
 if __name__ == "__main__":

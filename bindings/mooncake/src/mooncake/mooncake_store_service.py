@@ -28,6 +28,7 @@ class MooncakeStoreService:
         self.config = config.updated(cli_config or {}, "-D")
         self.store = MooncakeDistributedStore()
         self.port = 0
+        self._lost_pins = False
         self._server: web.Server | None = None
 
     async def start_store_service(self, max_wait_time: float = 60, shutdown_event: asyncio.Event | None = None) -> bool:
@@ -64,7 +65,7 @@ class MooncakeStoreService:
         server, self._server = self._server, None
         if server:
             await asyncio.to_thread(server.close)
-        await asyncio.to_thread(self.store.close)
+        self._lost_pins = await asyncio.to_thread(self.store.close) != 0
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -103,6 +104,8 @@ async def main() -> None:
             await stopped.wait()
     finally:
         await service.stop()
+    if service._lost_pins:
+        sys.exit(f"{parser.prog}: hard pins were lost; the reason is above")
     if not stopped.is_set():
         sys.exit(f"{parser.prog}: cannot start; the reason is above")
 

@@ -200,7 +200,7 @@ class MooncakeDistributedStore(TensorCalls):
                 return handle
             mapped: dict[str, mmap.mmap | None] = {}
             client = Client(handle, (engine, mapped, claims))
-            cleanup.callback(client.close)
+            cleanup.callback(client.close_and_note)
             self._start(client, mapped)
             cleanup.callback(self._tasks.close)
             if huge and (code := self._mounts.mount_first(huge, config.global_segment_size)):
@@ -239,11 +239,15 @@ class MooncakeDistributedStore(TensorCalls):
         return self.setup("localhost", "P2PHANDSHAKE", mount_segment_size, 1 << 30, protocol, device_name, master)
 
     def close(self) -> int:
-        """Leaves the pool, with the replicas in this client's memory. It is idempotent, and setup may follow."""
+        """Leaves the pool, with the replicas in this client's memory. It is idempotent, and setup may follow.
+
+        It returns 0, or -1 if hard pins in that memory could be neither moved nor saved. The log says how many, and why.
+        """
         with self._lifecycle:
             self._cleanup.close()
+            code = self._client.close_code
             self._start(Client(), {})
-        return 0
+        return code
 
     def health_check(self) -> int:
         """Returns 0, 1 if the store is not set up, or 2 if the master does not answer."""

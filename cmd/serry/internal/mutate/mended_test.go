@@ -18,6 +18,8 @@ func TestMended(t *testing.T) { testsNotice(t, Mended) }
 
 func TestProxyMutations(t *testing.T) { testsNotice(t, Proxy) }
 
+func TestGuardMutations(t *testing.T) { testsNotice(t, Guards) }
+
 func TestGPUMutations(t *testing.T) {
 	gputest.Simulated(t)
 	testsNotice(t, GPU)

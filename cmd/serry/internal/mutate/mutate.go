@@ -19,7 +19,7 @@ import (
 // Mutation breaks one line. Entries with the same Name form one mutation in several places.
 type Mutation struct {
 	Name     string // describes the bug that the checker must find
-	Property string // the promise that it breaks: P1 to P11, or S1 to S5
+	Property string // the promise that it breaks: P1 to P11, S1 to S5, or its name
 	File     string // relative to the root of the module
 	Old      string // occurs exactly once in File
 	New      string // the replacement: Go source that behaves like Old unless broken.Is(Name)

@@ -3,7 +3,9 @@ package mutate
 import "slices"
 
 // All returns the mutations of all tables.
-func All() []Mutation { return slices.Concat(Collectives, Machine, Slips, Paxos, Mended, GPU, Proxy) }
+func All() []Mutation {
+	return slices.Concat(Collectives, Machine, Slips, Paxos, Mended, GPU, Proxy, Guards)
+}
 
 // Collectives lists mutations of the shared-memory protocol that the ranks of one host use for collectives.
 var Collectives = []Mutation{

@@ -128,13 +128,18 @@ class Client:
         self.one: Callable[..., int] = _not_set_up
         self._batch: Callable[..., int] = _not_set_up
         self._keys: Callable[..., int] = _not_set_up
-        self.close: Callable[[], object] = lambda: None
+        self.close: Callable[[], int | None] = lambda: None  # only the first call returns a code
+        self.close_code = 0
         self._default = ReplicateConfig()
         if handle:
             library = _library.load()
             self.one, self._batch = library.serry_mooncake_store_one, library.serry_mooncake_store_batch
             self._keys = library.serry_mooncake_store_keys
             self.close = weakref.finalize(self, _close, library, handle, keep)
+
+    def close_and_note(self) -> None:
+        """Closes the client, and keeps the result in close_code."""
+        self.close_code = self.close() or 0
 
     def options(self, config: ReplicateConfig | None, replace: bool = False) -> bytes | int:
         return replicate.pack(self._default if config is None else config, replace)
@@ -218,5 +223,5 @@ class Client:
         return code, value
 
 
-def _close(library: ctypes.CDLL, handle: int, _keep: object) -> None:
-    library.serry_mooncake_store_close(handle)
+def _close(library: ctypes.CDLL, handle: int, _keep: object) -> int:
+    return int(library.serry_mooncake_store_close(handle))

@@ -95,13 +95,7 @@ class Mounts:
         return result
 
     def unmount_disk(self, grace: int) -> int:
-        return self._unmount_tier(True, grace)
-
-    def unmount_memory(self, grace: int) -> int:
-        return self._unmount_tier(False, grace)
-
-    def _unmount_tier(self, disk: bool, grace: int) -> int:
         code, state = self._client.control("describe")
         if code:
             return INTERNAL_ERROR
-        return min((self._withdraw(s["id"], grace) for s in state["segments"] or () if s["disk"] == disk), default=0)
+        return min((self._withdraw(s["id"], grace) for s in state["segments"] or () if s["disk"]), default=0)
