@@ -221,6 +221,8 @@ func useAdditions(t *testing.T, previous *release) {
 	leaving := open(t, store.Config{Master: p.address, Name: "leaving", Memory: mib})
 	put(t, c, "pinned", 10, store.PutOptions{Pin: info.HardPin, Replicas: 2})
 	awaitPool(t, c, "it has both replicas", replicated)
-	require.NoError(t, leaving.Close()) // this master cannot move only the hard pins
+	if err := leaving.Close(); err != nil { // a master of 0.3.0 cannot move only the hard pins
+		require.ErrorContains(t, err, "of a release that cannot move them")
+	}
 	holds(t, c, "pinned", value("pinned", 10))
 }

@@ -12,6 +12,7 @@ from pathlib import Path
 import engines
 import pytest
 from mooncake.mooncake_config import MooncakeConfig, parse_size
+from mooncake.store import ReplicateConfig
 from pools import Pool, ready, request
 
 SETTINGS = {"local_hostname": "127.0.0.1", "metadata_server": "P2PHANDSHAKE", "master_server_address": "127.0.0.1:1"}
@@ -85,6 +86,15 @@ def test_client_command_hands_over_its_objects_and_keeps_its_name(pool):
     owner.process.send_signal(signal.SIGTERM)
     assert owner.process.wait(engines.PATIENCE) == 0
     assert store.get("a") == b"value" and pool.owner(flag).name == owner.name
+
+
+def test_client_command_fails_if_it_loses_a_hard_pin(pool):
+    owner, store, pinned = pool.start_master().owner(), pool.store(), ReplicateConfig()
+    pinned.with_hard_pin = True
+    assert store.put("a", b"value", pinned) == 0
+    owner.process.send_signal(signal.SIGTERM)
+    assert owner.process.wait(engines.PATIENCE) == 1
+    assert "hard pins were lost: 1 in the memory of" in owner.log()
 
 
 def test_ctrl_c_ends_the_wait_for_a_master(pool):
