@@ -35,14 +35,17 @@ def store(runs: list[Any]) -> Table:
 @benchmark(f"{BENCH} store --parts master,scale,restart,disk --rounds 3 --disk-dir build --json -")
 def store_master(runs: list[Any]) -> Table:
     rows = runs[0]["store"]
-    calls = (one(rows, case=f"{call} x 128, master's CPU time") for call in ("put", "exists", "get", "remove"))
-    rates = "; ".join(number(row["value"] / 1000) for row in calls)
+
+    def rate(call: str, name: str) -> list[str]:
+        found = one(rows, case=f"{call} x 128, master's CPU time")["value"]
+        return [f"{name} per second of the master's CPU, in batches of 128", f"{number(found / 1000)} thousand"]
+
     memory = one(rows, case="1000000 objects: master memory")["value"]
     restart = max(row["value"] for row in select(rows, part="restart"))
     table = [
         ["case", "result"],
-        ["thousand puts; lookups; gets; removals per second of the master's CPU, in batches of 128", rates],
-        ["its memory for each of a million objects with 150-byte keys", f"{memory:.0f} bytes"],
+        *map(rate, ("put", "exists", "get", "remove"), ("puts", "lookups", "gets", "removals")),
+        ["the master's memory for each of a million objects with 150-byte keys", f"{memory:.0f} bytes"],
         ["from its `kill -9` until 100,000 objects have been read again, at most", duration(restart)],
     ]
     for row in select(rows, part="disk", who="serry, Go"):

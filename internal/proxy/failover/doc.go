@@ -28,8 +28,15 @@
 // # Blame
 //
 // The proxy cannot know why an instance has died, so every request that was on it is a suspect. Each outage that was not announced
-// counts against the request once. A server may hide the death of an engine behind it, so an attempt that breaks soon after its
-// first token counts even if the instance survives.
+// counts against the request once. Once a group has recovered or has generated tokens again, its next death is a new outage.
+//
+// A server may hide the death of an engine behind it. So these count even if the instance survives:
+//
+//   - A connection that closes before the attempt's first token, or within 10 s after it. For a request that is not streamed, the 10 s
+//     begin when it is sent.
+//   - A stall within those 10 s.
+//   - On an instance that reports no steps: a continuation that stalls before its first token, and a move that was under way when the
+//     old instance failed.
 //
 // A long run of tokens clears the count. After two deaths without one, the request [Request.Spares] the last instance.
 // In the other direction, an error counts against an instance only once the request has [Request.Succeeded] elsewhere.

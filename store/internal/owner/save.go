@@ -21,6 +21,9 @@ import (
 //   - Memory is saved only if it was still in the pool after the disk last mounted, so that the ledger knew of both (tenure.go).
 //   - A piece is left out while older versions of its key may exist, because a disk cannot record that.
 //     Hard pins are saved anyway, and count as such pieces when the disk mounts (Piece.AlwaysSaved).
+//
+// The master reports when the older versions are gone. Before an orderly stop it accepts no more puts, and takes up to 2 s to report all
+// replacements. Hard pins that were put while a disk's mount was unfinished may be dropped by the next master, so they count as lost.
 
 const (
 	// saveWorkers is how many pieces are written at once. They share the syncs of a disk.
