@@ -211,6 +211,7 @@ func useAdditions(t *testing.T, previous *release) {
 		items := []store.Item{{Key: name(i)}, {Key: fmt.Sprint("missing-", i)}}
 		require.NoError(t, c.PrefetchBatch(ctx, items))
 		require.Equal(t, []error{nil, store.ErrNotFound}, []error{items[0].Err, items[1].Err})
+		require.NoError(t, c.NamePrompt(ctx, items))
 		holds(t, c, name(i), value(name(i), 64*kib))
 	}
 	require.NoError(t, second.Drain(ctx))

@@ -61,6 +61,9 @@ SERRY_API int serry_mooncake_tasks_free(uint64_t engine, uint64_t batch);
 SERRY_API int64_t serry_mooncake_store_open(const char *config, uint64_t engine);
 SERRY_API void serry_mooncake_store_close(uint64_t store);
 
+/* An op of the store is a serry_kv_op, or this one, for store.Client.NamePrompt. */
+enum { SERRY_MOONCAKE_NAME_PROMPT = 100 };
+
 /* handle is NULL, or points to a lease: LEASE sets it, and GET reads that version and releases it. */
 SERRY_API int64_t serry_mooncake_store_one(uint64_t store, int op, const void *key, size_t key_bytes, const void *data, uint64_t bytes,
                                            const void *options, uint64_t *handle);

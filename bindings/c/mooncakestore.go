@@ -278,11 +278,14 @@ func (x *mooncakeStore) options(packed C.bytes_in) (o kvOptions) {
 func (x *mooncakeStore) apply(op C.int, b *kvBatch, options C.bytes_in, results []int64) {
 	ctx, o := x.outage.context(), x.options(options)
 	var err error
-	// These three must free their handles even in an outage.
-	if ctx.Err() == nil || op == C.SERRY_KV_RELEASE || op == C.SERRY_KV_COMMIT || op == C.SERRY_KV_ABORT {
-		err = x.run(ctx, op, b, &o)
-	} else {
+	freesHandles := op == C.SERRY_KV_RELEASE || op == C.SERRY_KV_COMMIT || op == C.SERRY_KV_ABORT
+	switch {
+	case ctx.Err() != nil && !freesHandles: // handles must be freed even in an outage
 		err = b.fail(errMasterLost)
+	case op == C.SERRY_MOONCAKE_NAME_PROMPT:
+		err = x.NamePrompt(ctx, b.items)
+	default:
+		err = x.run(ctx, op, b, &o)
 	}
 	for i := range b.items {
 		item := &b.items[i]

@@ -91,6 +91,8 @@ func (x *connection) answer(method protocol.Method, body []byte) protocol.Status
 		err = x.heartbeat()
 	case protocol.Exist, protocol.Prefetch, protocol.Lookup, protocol.Remove:
 		err = x.keyed(method)
+	case protocol.NamePrompt:
+		err = x.namePrompt()
 	case protocol.Begin:
 		err = x.begin()
 	case protocol.Refresh:
@@ -206,6 +208,13 @@ func (x *connection) keyed(method protocol.Method) error {
 		return err
 	}
 	return x.await(round, method == protocol.Remove)
+}
+
+func (x *connection) namePrompt() error {
+	x.decodeKeys(false)
+	return x.withSession(func(c *catalog.Catalog, cl *catalog.Client) {
+		c.NamePrompt(cl, x.hashKeys(c, cl))
+	})
 }
 
 // await waits until a round is final. If the request has changed something, pass changed, so that an error is marked as uncertain.

@@ -46,8 +46,8 @@ func FuzzRequest(f *testing.F) {
 	begin = make(codec.Encoder, 16)
 	(&protocol.PutOptions{Preferred: []string{"a"}, Avoid: []uint64{1}}).Encode(&begin)
 	begin = append(append(begin, keys...), 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0)
-	for method := range protocol.Drain + 2 {
-		for _, arguments := range [][]byte{query, begin, append([]byte{0}, keys...), append(make([]byte, 8), keys...), make([]byte, 12)} {
+	for method := range protocol.NamePrompt + 2 {
+		for _, arguments := range [][]byte{query, begin, keys, append([]byte{0}, keys...), append(make([]byte, 8), keys...), make([]byte, 12)} {
 			f.Add(uint8(method), arguments)
 		}
 	}

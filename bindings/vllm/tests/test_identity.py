@@ -254,20 +254,20 @@ def test_the_hashes_of_updates_and_adapters(model, tmp_path):
         def __init__(self, vllm_config):
             self.client, self.weights = SimpleNamespace(lookup=lambda _, __, hashes: hashes[0]), versions.of_engine(vllm_config)
 
-        def get_num_new_matched_tokens(self, request):
+        def get_num_new_matched_tokens(self, request, num_computed_tokens):
             return self.client.lookup(request.request_id, 16, [b"hash"])
 
         def build_connector_meta(self, _):
             return SimpleNamespace(requests=[SimpleNamespace(req_id="r", block_hashes=[b"hash"])])
 
-        def looks_up(self, lora_request=None):
-            return self.get_num_new_matched_tokens(SimpleNamespace(request_id="r", lora_request=lora_request))
+        def looks_up(self, lora_request=None, cached=0):
+            return self.get_num_new_matched_tokens(SimpleNamespace(request_id="r", lora_request=lora_request), cached)
 
         def saves(self, *new):
             return self.build_connector_meta(SimpleNamespace(finished_req_ids=(), scheduled_new_reqs=new)).requests[0].block_hashes[0]
 
     store.patch_scheduler(SimpleNamespace(MooncakeStoreScheduler=MooncakeStoreScheduler))
-    scheduler = MooncakeStoreScheduler(config(model, connector=STORE))
+    scheduler = MooncakeStoreScheduler(settings := config(model, connector=STORE))
     hashes = [scheduler.looks_up()]
     assert scheduler.saves() == hashes[0] == b"hash"
     hashes.append(scheduler.looks_up(adapter(tmp_path / "a")))
@@ -277,6 +277,18 @@ def test_the_hashes_of_updates_and_adapters(model, tmp_path):
     scheduler.weights.relabel("1")
     hashes.append(scheduler.looks_up())
     assert scheduler.saves() == hashes[-1] and len(set(hashes)) == 5 and all(found.endswith(b"hash") for found in hashes)
+
+    class Scheduler:
+        vllm_config = settings
+
+        def reset_prefix_cache(self, succeeds):
+            return succeeds
+
+    store.patch_prefix_cache(SimpleNamespace(Scheduler=Scheduler))
+    Scheduler().reset_prefix_cache(False)  # vLLM's own cache still has blocks of the checkpoint
+    assert scheduler.looks_up(cached=16) not in hashes and scheduler.saves() not in hashes
+    Scheduler().reset_prefix_cache(True)
+    assert scheduler.looks_up(cached=16) == scheduler.saves() == hashes[-1]
     users = MooncakeStoreScheduler(config(model, connector=STORE | {"kv_connector_extra_config": {"cache_prefix": "mine"}}))
     resumed = SimpleNamespace(prefill_token_ids=None, prompt_token_ids=[1], sampling_params=SimpleNamespace())
     resumed.sampling_params.extra_args = {core.OUTPUT: {"tokens": [2]}}

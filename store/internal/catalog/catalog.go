@@ -10,16 +10,19 @@
 //
 // # Placement
 //
-// The master infers prompts from the calls:
+// The engines' plugins name the blocks that precede each save (store.Client.NamePrompt), and the new
+// blocks follow those. The master infers the prompts of other callers:
 //
 //   - The keys of one batch of puts belong together.
 //   - The keys that a lookup (ExistsBatch, batch_is_exist) misses follow its last hit, whichever client puts them.
-//   - Only the first continuation of a block follows it. So conversations with a common system prompt are spread
-//     over the pool.
-//   - Batches belong together if their first keys contain the same hexadecimal digest of 16 or more digits. That
-//     joins the ranks of an engine.
-//   - SGLang does not name the prefix that it has cached itself, and vLLM stores generated blocks one by one. Such
-//     blocks go where that engine's last such blocks went, so their prompt may have several owners.
+//   - Batches belong together if their first or last keys contain the same hexadecimal digest of 16 or more
+//     digits. That joins the ranks of an engine.
+//   - Without its plugin, SGLang does not name the prefix that it has cached itself, and vLLM stores generated
+//     blocks one by one. Such blocks go where that engine's last such blocks went, so their prompt may have
+//     several owners.
+//
+// In both cases, only the first two continuations of a block follow it, and lookups that part before their common
+// blocks are stored get different prompts. So conversations with a common system prompt are spread over the pool.
 //
 // # Further rules
 //

@@ -26,6 +26,7 @@ type Client struct {
 
 	locality      locality
 	lookup        lookup
+	naming        lookup // apart from lookup, because another thread of the engine makes these calls
 	prompt        prompt // for its blocks whose prefix is unknown
 	splitPut      prompt // of its last Begin, which the next one continues before splitPutUntil
 	splitPutUntil time.Duration

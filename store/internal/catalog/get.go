@@ -10,16 +10,13 @@ const fullResponse = 1 << 20
 
 // Exist appends the results of protocol.Exist. Like the other requests, it returns the round to wait for before they are sent, or 0.
 func (c *Catalog) Exist(cl *Client, keys []Key, probe bool, out *codec.Encoder) (round uint64) {
-	l, misses, tail := &cl.lookup, c.prompts.misses[:0], 0
-	c.prompts.mixedHits = c.prompts.mixedHits[:0]
-	if c.now >= l.until {
-		*l = lookup{}
-	}
+	l := &cl.lookup
+	c.prompts.beginRequest(l)
 	for i := range keys {
 		id, o := c.current(cl.tenant.id, &keys[i])
 		if o == nil || c.Owners.anySilent && !c.reachable(o) {
 			c.counters.ExistsMisses++
-			l.missed, misses = true, append(misses, keys[i])
+			c.prompts.noteMiss(l, &keys[i])
 			out.U8(uint8(protocol.NotFound))
 			out.U64(0)
 			continue
@@ -33,15 +30,11 @@ func (c *Catalog) Exist(cl *Client, keys []Key, probe bool, out *codec.Encoder) 
 		if !l.missed {
 			c.counters.UsableHits++
 		}
-		if o.prompt&mixed != 0 {
-			c.prompts.mixedHits = append(c.prompts.mixedHits, id)
-		}
-		l.lastHit, l.prompt, tail = handle{id, o.version}, 0, len(misses)
+		c.prompts.noteHit(l, id, o)
 		out.U8(uint8(protocol.OK))
 		out.U64(o.size)
 	}
-	c.prompts.noteMisses(cl, misses, tail)
-	c.prompts.misses, l.until = misses, c.prompts.splitUntil(keys)
+	c.prompts.endRequest(cl, l, keys)
 	return round
 }
 

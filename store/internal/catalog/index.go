@@ -70,6 +70,7 @@ const (
 	toDevices                      // it is in copier.devices
 	adopted                        // it has not been used since an owner reported it; the field leased holds that time
 	continued                      // the missing keys of a lookup have followed it
+	forked                         // so have those of a second lookup
 )
 
 func (o *object) shape() protocol.Shape {

@@ -2,6 +2,7 @@ package catalog
 
 import (
 	"bytes"
+	"cmp"
 	"math/bits"
 	"slices"
 	"time"
@@ -11,15 +12,16 @@ import (
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
-// An engine can use a prompt only up to its first missing block, so the blocks of a prompt should fail
-// together. No call names a prompt. This file infers prompts from the calls that engines make:
+// An engine can use a prompt only up to its first missing block, so the blocks of a prompt should
+// fail together. The engines' plugins name the blocks that precede each save (NamePrompt). For other
+// callers, this file infers prompts from their lookups and puts:
 //
 //   - The keys of one put belong together.
-//   - The keys that a lookup misses belong together, and continue its last hit. A block is continued only
-//     once, so that a shared system prompt does not draw all conversations to its owner.
-//   - Calls whose first keys contain the same digest come from the ranks of one engine.
-//   - SGLang never names the blocks that it has cached itself, and vLLM stores generated blocks one by one.
-//     Such blocks join their client's earlier ones.
+//   - The keys that a lookup misses belong together, and continue its last hit. A block is continued
+//     only twice, so that a shared system prompt does not draw all conversations to its owner.
+//   - Calls that begin or end with the same digest come from the ranks of one engine.
+//   - Without its plugin, SGLang never names the blocks that it has cached itself, and vLLM stores
+//     generated blocks one by one. Such blocks join their client's earlier ones.
 //
 // All of this is advice for the placer. The tables have fixed sizes, and new entries overwrite old ones.
 
@@ -71,8 +73,9 @@ func (h *home) sites(disk bool) *sites {
 	return &h.memory
 }
 
-// lookup is the progress of a client's Exist, which may span several requests.
+// lookup is the progress of a client's Exist or NamePrompt, which may span several requests.
 type lookup struct {
+	named   bool // it is a NamePrompt, so it omits no parent
 	lastHit handle
 	missed  bool
 	prompt  prompt        // of the missing keys
@@ -86,8 +89,9 @@ type prompts struct {
 	hints []hint // both tables are allocated at their first use
 	homes []home
 
-	// Scratch space for Exist.
+	// Scratch space for one request of a lookup.
 	misses    []Key
+	tail      int // the index of the first miss after the last hit
 	mixedHits []ref
 }
 
@@ -112,11 +116,15 @@ func (x *prompts) home(p prompt) *home {
 	return h
 }
 
-func (x *prompts) hinted(hash uint64) prompt {
-	if x.hints == nil || x.hints[hash%hintSlots].check != uint32(hash>>32) {
+// hinted returns the prompt of a key's hash or of a digest, or 0. It ignores one with a flag of skip.
+func (x *prompts) hinted(hash uint64, skip prompt) prompt {
+	if x.hints == nil {
 		return 0
 	}
-	return x.hints[hash%hintSlots].prompt
+	if h := x.hints[hash%hintSlots]; h.check == uint32(hash>>32) && h.prompt&skip == 0 {
+		return h.prompt
+	}
+	return 0
 }
 
 func (x *prompts) hint(hash uint64, p prompt) {
@@ -129,46 +137,113 @@ func (x *prompts) hint(hash uint64, p prompt) {
 	x.hints[hash%hintSlots] = hint{uint32(hash >> 32), p}
 }
 
-// known returns the prompt that an earlier call has given to one of the keys or to the digest, or 0.
-func (x *prompts) known(keys []Key, digest uint64) prompt {
-	for i := len(keys) - 1; i >= 0; i-- { // from the end, because other prompts may share the first keys
-		if p := x.hinted(keys[i].Hash); p != 0 {
-			return p
+// ends has the digests of the first and the last key of a request. They are equal for all ranks.
+type ends struct{ first, last uint64 }
+
+func endsOf(keys []Key) ends {
+	first := digestOf(keys[0].Bytes)
+	if len(keys) == 1 {
+		return ends{first, first}
+	}
+	return ends{first, digestOf(keys[len(keys)-1].Bytes)}
+}
+
+// known returns the prompt that an earlier call has given to one of the keys or to their ends, or 0.
+// forks reports that the keys part from those of that call in its middle, as two conversations do
+// after a system prompt that is not stored yet.
+func (x *prompts) known(keys []Key, e ends, skip prompt) (p prompt, forks bool) {
+	last := len(keys) - 1
+	if p = cmp.Or(x.hinted(keys[last].Hash, skip), x.hinted(e.last, skip)); p != 0 {
+		return p, false
+	}
+	for i := last - 1; i >= 0; i-- { // from the end, because other prompts may share the first keys
+		if p = x.hinted(keys[i].Hash, skip); p != 0 {
+			digest := digestOf(keys[i].Bytes)
+			endedHere := digest == 0 || x.hinted(digest, skip) == p
+			return p, !endedHere && i < last-1 // a single hint may have been overwritten
 		}
 	}
-	return x.hinted(digest)
+	return x.hinted(e.first, skip), false
 }
 
-// noteMisses gives a prompt to the keys that a request of a lookup has missed. Those from the index tail on
-// come after its last hit. The hits whose real prompt was unknown join them.
-func (x *prompts) noteMisses(cl *Client, misses []Key, tail int) {
-	if len(misses) == 0 || x.c.policy.RandomPlacement {
+// NamePrompt takes consecutive blocks of a prompt, of which the client is about to put the missing
+// ones. They begin with the prompt, or with a block that it has put before. The stored ones count as
+// used, but get no lease, and do not count as hits.
+func (c *Catalog) NamePrompt(cl *Client, keys []Key) {
+	l := &cl.naming
+	c.prompts.beginRequest(l)
+	l.named = true
+	for i := range keys {
+		if id, o := c.current(cl.tenant.id, &keys[i]); o != nil {
+			c.touch(id)
+			c.prompts.noteHit(l, id, o)
+		} else {
+			c.prompts.noteMiss(l, &keys[i])
+		}
+	}
+	c.prompts.endRequest(cl, l, keys)
+}
+
+// beginRequest starts one request of a lookup. Call noteHit or noteMiss for each key, then endRequest.
+func (x *prompts) beginRequest(l *lookup) {
+	x.misses, x.tail, x.mixedHits = x.misses[:0], 0, x.mixedHits[:0]
+	if x.c.now >= l.until {
+		*l = lookup{}
+	}
+}
+
+func (x *prompts) noteHit(l *lookup, id ref, o *object) {
+	if o.prompt&mixed != 0 {
+		x.mixedHits = append(x.mixedHits, id)
+	}
+	l.lastHit, l.prompt, x.tail = handle{id, o.version}, 0, len(x.misses)
+}
+
+func (x *prompts) noteMiss(l *lookup, k *Key) {
+	l.missed, x.misses = true, append(x.misses, *k)
+}
+
+// endRequest gives a prompt to the keys that were missed. The hits whose real prompt was unknown join them.
+func (x *prompts) endRequest(cl *Client, l *lookup, keys []Key) {
+	l.until = x.splitUntil(keys)
+	if len(x.misses) == 0 || x.c.policy.RandomPlacement {
 		return
 	}
-	if cl.lookup.prompt == 0 {
-		cl.lookup.prompt = x.ofMisses(cl, misses[min(tail, len(misses)-1):])
+	tail := x.misses[min(x.tail, len(x.misses)-1):]
+	e := endsOf(tail)
+	if l.prompt == 0 {
+		l.prompt = x.ofMisses(cl, l, tail, e)
+		x.hint(e.first, l.prompt)
+	} else { // this may also be a new call, after one of exactly protocol.MaxBatch keys
+		l.prompt = cmp.Or(x.hinted(tail[len(tail)-1].Hash, mixed), l.prompt)
 	}
-	p := cl.lookup.prompt
-	if p == 0 {
+	if l.prompt == 0 {
 		return
 	}
-	for i := range misses {
-		x.hint(misses[i].Hash, p)
+	x.hint(e.last, l.prompt)
+	for i := range x.misses {
+		x.hint(x.misses[i].Hash, l.prompt)
 	}
 	for _, id := range x.mixedHits {
-		x.c.objects.At(id).prompt = p
+		x.c.objects.At(id).prompt = l.prompt
 	}
 }
 
-func (x *prompts) ofMisses(cl *Client, keys []Key) prompt {
-	digest := digestOf(keys[0].Bytes)
-	p := x.known(keys, digest)
-	if p == 0 {
-		p = x.continuing(cl.lookup.lastHit)
+// ofMisses returns the prompt for the keys that follow the last hit of a lookup, or 0.
+func (x *prompts) ofMisses(cl *Client, l *lookup, keys []Key, e ends) prompt {
+	var skip prompt
+	if l.named {
+		skip = mixed // the engine's own lookup of these keys may have led to a guess
+	}
+	p, forks := x.known(keys, e, skip)
+	if p == 0 || forks {
+		p = x.continuing(l.lastHit)
 	}
 	switch {
 	case p != 0:
-	case digest != 0 && omitsPrefix(keys, digest):
+	case l.named:
+		p = x.start(0)
+	case omitsPrefix(keys, e):
 		p = cl.prompt
 		if p == 0 || x.home(p).spilled { // this also parts engines that once looked up the same block
 			p = x.start(mixed)
@@ -179,20 +254,21 @@ func (x *prompts) ofMisses(cl *Client, keys []Key) prompt {
 	if p&mixed != 0 {
 		cl.prompt = p
 	}
-	x.hint(digest, p)
 	return p
 }
 
 // continuing returns the prompt for the blocks that follow an object, and moves its home to where that
-// object is. It returns 0 if the object is gone, or has been continued before.
+// object is. It returns 0 if the object is gone, or has been continued twice. Once would not do: a
+// chat's next turn follows its last prompt, not the answer, if the template drops the reasoning.
 func (x *prompts) continuing(last handle) prompt {
 	if last.id == 0 {
 		return 0
 	}
 	o := x.c.objects.At(last.id)
-	if o.version != last.version || o.state != complete || o.flags&continued != 0 {
+	if o.version != last.version || o.state != complete || o.flags&forked != 0 {
 		return 0
 	}
+	o.set(forked, o.flags&continued != 0)
 	o.flags |= continued
 	p := o.prompt
 	if p == 0 || p&mixed != 0 {
@@ -218,19 +294,20 @@ func (x *prompts) ofPut(cl *Client, keys []Key, size uint64) prompt {
 	if len(keys) == 0 || x.c.policy.RandomPlacement {
 		return 0
 	}
-	digest := digestOf(keys[0].Bytes)
-	p := x.known(keys, digest)
+	e := endsOf(keys)
+	p, _ := x.known(keys, e, 0)
 	if p == 0 && x.c.now < cl.splitPutUntil {
 		p = cl.splitPut
 	}
-	if p == 0 && len(keys) == 1 && digest == 0 {
+	if p == 0 && len(keys) == 1 && e.first == 0 {
 		return 0
 	}
 	if p == 0 {
 		p = x.start(0)
 	}
 	cl.splitPut, cl.splitPutUntil = p, x.splitUntil(keys)
-	x.hint(digest, p)
+	x.hint(e.first, p)
+	x.hint(e.last, p)
 	h := x.home(p)
 	h.bytes = max(h.bytes, size)
 	return p
@@ -251,10 +328,10 @@ func (o *object) join(p prompt) {
 	}
 }
 
-// omitsPrefix reports whether keys, the first of which has the given digest, probably follow blocks that
-// their lookup has not named. That holds for SGLang's keys, and for a single block.
-func omitsPrefix(keys []Key, digest uint64) bool {
-	return bytes.HasSuffix(keys[0].Bytes, []byte("_k")) || digestOf(keys[len(keys)-1].Bytes) == digest
+// omitsPrefix reports whether keys probably follow blocks that their lookup has not named. That holds
+// for SGLang's keys, and for a single block.
+func omitsPrefix(keys []Key, e ends) bool {
+	return e.first != 0 && (e.last == e.first || bytes.HasSuffix(keys[0].Bytes, []byte("_k")))
 }
 
 // digestOf hashes the long hexadecimal numbers in a key, and returns 0 if there are none. The keys under

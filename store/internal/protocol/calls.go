@@ -46,6 +46,9 @@ const (
 
 	// Prefetch is like Exist, and also starts to copy the objects that are only on disks into memory. It needs MinorDrains.
 	Prefetch
+	// NamePrompt takes a list of keys, which are consecutive blocks of a prompt, and returns nothing.
+	// It needs MinorPrompts.
+	NamePrompt
 )
 
 // Action says how a put ends.

@@ -29,8 +29,10 @@ const (
 	MinorDisks Minor = 2
 	// MinorPins adds Query.PinsOnly.
 	MinorPins Minor = 3
+	// MinorPrompts adds NamePrompt.
+	MinorPrompts Minor = 4
 
-	latestMinor = MinorPins
+	latestMinor = MinorPrompts
 )
 
 // MinorOf returns the Minor that the peer of a stream has announced.

@@ -13,7 +13,7 @@ from ._elastic import refusal
 
 TESTED = "1.0.1"
 
-FEATURES = ("_loaded", "_resume", "_elastic", "_weights")
+FEATURES = ("_loaded", "_resume", "_store", "_elastic", "_weights")
 """Subpackages, whose modules hooks list their features. The wrappers of a later one are outside those of an earlier one."""
 
 

@@ -20,6 +20,7 @@ from . import codes, replicate
 from .replicate import ReplicateConfig
 
 PUT, GET, EXISTS, REMOVE, LEASE, RELEASE, BEGIN, WRITE, COMMIT, ABORT, PROBE, PREFETCH = range(1, 13)  # serry_kv_op
+NAME_PROMPT = 100  # SERRY_MOONCAKE_NAME_PROMPT
 
 Key = str | bytes
 
@@ -180,7 +181,7 @@ class Client:
         return self.keys(op, keys)
 
     def keys(self, op: int, keys: Sequence[Key], options: bytes | None = None) -> list[int]:
-        """Is batch for EXISTS, PROBE and PREFETCH, which give 1 or 0, and for REMOVE.
+        """Is batch for EXISTS, PROBE and PREFETCH, which give 1 or 0, and for REMOVE and NAME_PROMPT.
 
         A scheduler looks keys up between other work, so this code runs with cold caches. A list of ASCII strings takes a short path.
         """

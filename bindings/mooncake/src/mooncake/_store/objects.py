@@ -16,6 +16,7 @@ from .client import (
     EXISTS,
     GET,
     LEASE,
+    NAME_PROMPT,
     PREFETCH,
     PROBE,
     PUT,
@@ -373,6 +374,10 @@ class ObjectCalls:
     def batch_is_exist(self, keys: Keys, options: ExistOptions | None = None) -> list[int]:
         """Returns 1, 0 or a negative code for each key."""
         return self._client.look_up(EXISTS if options is None else self._lookup(options), keys)
+
+    def _serry_name_prompt(self, keys: Keys) -> None:
+        """Is store.Client.NamePrompt. The engines' plugins call it, also those of other releases."""
+        self._client.keys(NAME_PROMPT, keys)
 
     def probe_key(self, key: Key) -> int:
         return self.batch_probe_key([key])[0]

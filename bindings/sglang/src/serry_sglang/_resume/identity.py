@@ -36,13 +36,13 @@ _adapter_paths: dict[str, str] = {}  # by SGLang's id, which is new for each loa
 
 
 class Identity:
-    """Of the model of one tokenizer manager. Later updates of the weights show in the scheduler's version."""
+    """Of the model of one tokenizer manager or scheduler. Later updates of the weights show in the scheduler's version."""
 
     def __init__(self, config: Any) -> None:
         """Notes the configuration and the files while the scheduler loads them."""
         self._source, self._revision = str(config.model_path), config.revision
         described = essential(config.hf_config.to_dict() | dict.fromkeys(_INSTANCE_SETTINGS))
-        self._config = digest("sglang", described, config.dtype, config.quantization, setting("kv_cache_dtype"))
+        self.config = digest("sglang", described, config.dtype, config.quantization, setting("kv_cache_dtype"))
         self._format, self._stamp = str(setting("load_format")), None
         if os.path.exists(self._source):
             with contextlib.suppress(*UNREADABLE):  # SGLang reports that
@@ -52,19 +52,19 @@ class Identity:
 
     def read(self) -> asyncio.Future[str]:
         """Begins to read the weights. Call it as soon as the model is loaded, because its files may be replaced later."""
-        self._weights = self._weights or asyncio.ensure_future(asyncio.to_thread(self._read))
+        self._weights = self._weights or asyncio.ensure_future(asyncio.to_thread(self.read_now))
         return self._weights
 
     async def model(self, lora_id: str | None) -> Model:
         adapter = await asyncio.to_thread(_of_adapter, lora_id) if lora_id else ""
-        return Model(self._config, await asyncio.shield(self.read()), adapter, None)
+        return Model(self.config, await asyncio.shield(self.read()), adapter, None)
 
     def headers(self, updates: list[str]) -> Headers:
         """updates has the versions of those schedulers that no longer have the checkpoint."""
         if not (read := self.read()).done():
             return []
         loaded = digest(read.result(), updates) if updates else read.result()
-        return [(_LOADED.encode(), loaded.encode()), (MODEL, f"{self._config} {read.result()}".encode())]
+        return [(_LOADED.encode(), loaded.encode()), (MODEL, f"{self.config} {read.result()}".encode())]
 
     def _ask_seed(self) -> str:
         """Returns the digest of the instance from which this one copies its weights, or "" if there is none that tells."""
@@ -82,7 +82,8 @@ class Identity:
         path = local_path(self._source, self._revision, setting("download_dir"))
         return checkpoint.weight_files(path, self._format) if path else []
 
-    def _read(self) -> str:
+    def read_now(self) -> str:
+        """Returns the digest of the weights. It blocks while it reads their files."""
         if self._format == "dummy":  # each rank fills its own slices, with a fixed seed
             return digest("dummy", setting("tp_size"), setting("pp_size"))
         try:
@@ -95,7 +96,7 @@ class Identity:
             if self._stamp not in (None, checkpoint.stamp(files)):
                 raise ValueError("the files have changed while they were loaded")
         except UNREADABLE as error:
-            logger.warning("cannot identify the weights of %s, so they share no streams: %s", self._source, error)
+            logger.warning("cannot identify the weights of %s, so they share no streams or KV blocks: %s", self._source, error)
             return digest(uuid.uuid4().hex)
         return digest(sampled if files else [self._source, self._revision])  # the replicas of a deployment have the same address
 

@@ -78,6 +78,8 @@ VERSIONS = Feature(
 
 _STORE_KEYS_HOOKS = (
     Hook("v1/engine/core.py", "EngineCore.add_lora", "self lora_request"),
+    Hook("v1/core/sched/scheduler.py", "Scheduler.reset_prefix_cache", "self", "kv_cache_manager"),
+    Hook("v1/core/sched/scheduler.py", "Scheduler.__init__", "self vllm_config"),
     Hook("v1/worker/worker_base.py", "WorkerBase.__init__", "self vllm_config"),
     Hook("config/cache.py", "CacheConfig", uses="kv_cache_layout prefix_caching_hash_algo"),
 )
@@ -89,11 +91,22 @@ STORE_KEYS = Feature(
         "vllm.distributed.kv_transfer.kv_connector.v1.mooncake.store.worker": "store.patch_worker",
         "vllm.distributed.kv_transfer.kv_connector.v1.mooncake_store.scheduler": "store.patch_scheduler",
         "vllm.distributed.kv_transfer.kv_connector.v1.mooncake_store.worker": "store.patch_worker",
+        "vllm.v1.core.sched.scheduler": "store.patch_prefix_cache",
         "vllm.v1.engine.core": "store.patch_core",
         "vllm.v1.worker.worker_base": "store.patch_worker_base",
     },
     _STORE_KEYS_HOOKS,
     needs="versions",
+)
+
+STORE_PROMPTS = Feature(
+    "store_prompts",
+    "With save_decode_cache, the store spreads a conversation over its owners",
+    {
+        "vllm.distributed.kv_transfer.kv_connector.v1.mooncake.store.worker": "prompts.patch_sender",
+        "vllm.distributed.kv_transfer.kv_connector.v1.mooncake_store.worker": "prompts.patch_sender",
+    },
+    (),
 )
 
 _CONNECTOR_METRICS_HOOKS = (
@@ -198,21 +211,38 @@ _V1_HOOKS = (
 )
 
 
-def _store_hooks(root: pathlib.Path) -> tuple[Hook, ...]:
+def _store_folder(root: pathlib.Path) -> str:
     """The connector's folder has been renamed since vLLM 0.32."""
-    folder = f"{_CONNECTORS}/mooncake_store" if (root / _CONNECTORS / "mooncake_store").exists() else f"{_CONNECTORS}/mooncake/store"
+    return f"{_CONNECTORS}/mooncake_store" if (root / _CONNECTORS / "mooncake_store").exists() else f"{_CONNECTORS}/mooncake/store"
+
+
+def _prompts_hooks(folder: str) -> tuple[Hook, ...]:
+    worker, save = f"{folder}/worker.py", "KVCacheStoreSendingThread._handle_request"
+    return (
+        Hook(worker, save, "self req_meta", "_saved_offset token_len_chunk lcm_block_size block_hashes"),
+        Hook(worker, save, uses="token_databases group_participates process_tokens"),
+        Hook(worker, save, uses="store_layout local_shard_ids key_for"),
+        Hook(worker, "KVTransferThread.__init__", "self store"),
+    )
+
+
+def _store_hooks(folder: str) -> tuple[Hook, ...]:
     worker, scheduler = f"{folder}/worker.py", f"{folder}/scheduler.py"
     return (
         Hook(worker, "MooncakeStoreWorker.__init__", "self vllm_config", "kv_connector_extra_config KeyMetadata"),
         Hook(worker, "LookupKeyClient.lookup", "self req_id num_tokens block_hashes"),
         Hook(scheduler, "MooncakeStoreScheduler.__init__", "self vllm_config", "client"),
-        Hook(scheduler, "MooncakeStoreScheduler.get_num_new_matched_tokens", "self request", "client lookup block_hashes"),
+        Hook(scheduler, "MooncakeStoreScheduler.get_num_new_matched_tokens", "self request num_computed_tokens", "client lookup block_hashes"),
         Hook(scheduler, "MooncakeStoreScheduler.build_connector_meta", "self scheduler_output", "finished_req_ids block_hashes"),
     )
 
 
 def features(root: pathlib.Path) -> list[Feature]:
     """Returns the features for the package vllm in a folder."""
-    store_keys = STORE_KEYS._replace(hooks=_STORE_KEYS_HOOKS + _store_hooks(root))
+    folder = _store_folder(root)
+    store = [
+        STORE_KEYS._replace(hooks=_STORE_KEYS_HOOKS + _store_hooks(folder)),
+        STORE_PROMPTS._replace(hooks=_prompts_hooks(folder)),
+    ]
     streams = [STREAMS._replace(hooks=_STREAMS_HOOKS + _V1_HOOKS), THINKING_BUDGETS] if (root / _V1_RUNNER).exists() else [STREAMS]
-    return [REPORTS, HEALTH, KV_WAITS, VERSIONS, store_keys, CONNECTOR_METRICS, *streams, GRAMMARS, QUEUE_ORDER]
+    return [REPORTS, HEALTH, KV_WAITS, VERSIONS, *store, CONNECTOR_METRICS, *streams, GRAMMARS, QUEUE_ORDER]

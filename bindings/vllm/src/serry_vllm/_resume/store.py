@@ -116,11 +116,26 @@ class _Salts:
 
     def __init__(self, vllm_config: Any) -> None:
         self._weights = versions.of_engine(vllm_config)
-        self._begun: dict[str, tuple[Any, tuple[str, str]]] = {}  # each request's LoRARequest, and what its first block was computed with
+        # Each request's LoRARequest, and what its first block was computed with, if that is known.
+        self._begun: dict[str, tuple[Any, tuple[str, str] | None]] = {}
+        self._warned = False
 
-    def begin(self, request: Any) -> None:
-        """Call it whenever a request starts from no blocks of its own: at first, and after a preemption."""
-        self._begun[request.request_id] = request.lora_request, (self._weights.update, identity.of_adapter(request.lora_request))
+    def begin(self, request: Any, cached_tokens: int) -> None:
+        """Call it whenever a request starts from no blocks of its own: at first, and after a preemption.
+
+        cached_tokens come from vLLM's own prefix cache, which an update of the weights need not reset.
+        """
+        update = self._weights.update
+        self._weights.cached.add(update)
+        may_be_stale = cached_tokens > 0 and len(self._weights.cached) > 1
+        if may_be_stale and not self._warned:
+            self._warned = True
+            logger.warning(
+                "the weights or their version have changed without a reset of the prefix cache, "
+                "so requests that hit it share no KV blocks until /reset_prefix_cache"
+            )
+        model = None if may_be_stale else (update, identity.of_adapter(request.lora_request))
+        self._begun[request.request_id] = request.lora_request, model
 
     def end(self, request_id: str) -> None:
         self._begun.pop(request_id, None)
@@ -165,9 +180,9 @@ def _salt_keys(scheduler: Any, salts: _Salts) -> None:
     """Salts the hashes on both of their ways from the scheduler to the workers: lookups, and the orders to load and to save."""
     match, lookup, build = scheduler.get_num_new_matched_tokens, scheduler.client.lookup, scheduler.build_connector_meta
 
-    def get_num_new_matched_tokens(request: Any, *more: Any, **named: Any) -> Any:
-        salts.begin(request)
-        return match(request, *more, **named)
+    def get_num_new_matched_tokens(request: Any, num_computed_tokens: int, *more: Any, **named: Any) -> Any:
+        salts.begin(request, num_computed_tokens)
+        return match(request, num_computed_tokens, *more, **named)
 
     def salted_lookup(request_id: str, num_tokens: int, hashes: list[bytes], *more: Any, **named: Any) -> Any:
         return lookup(request_id, num_tokens, salts.apply(request_id, hashes), *more, **named)
@@ -182,6 +197,19 @@ def _salt_keys(scheduler: Any, salts: _Salts) -> None:
 
     scheduler.get_num_new_matched_tokens, scheduler.client.lookup = get_num_new_matched_tokens, salted_lookup
     scheduler.build_connector_meta = build_connector_meta
+
+
+def patch_prefix_cache(module: Any) -> None:
+    original = module.Scheduler.reset_prefix_cache
+
+    @functools.wraps(original)
+    def reset_prefix_cache(self: Any, *more: Any, **named: Any) -> Any:
+        done = original(self, *more, **named)
+        if done:
+            versions.of_engine(self.vllm_config).cached.clear()
+        return done
+
+    module.Scheduler.reset_prefix_cache = reset_prefix_cache
 
 
 def patch_core(module: Any) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import os
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from _serry_plugin import versions
@@ -24,6 +24,8 @@ class Weights(versions.Weights):
 
     asked: bool = False
     """The workers have said which version they took from their peers at their start."""
+    cached: set[str] = field(default_factory=set)
+    """The updates under which requests have run since vLLM's own prefix cache was last reset."""
 
 
 _weights: dict[int, tuple[Any, Weights]] = {}  # by the id of a ModelConfig, which is kept so that its id stays unique

@@ -1,0 +1,1 @@
+"""Makes HiCache's Mooncake backend safe for several models, and tells the store about prompts."""
