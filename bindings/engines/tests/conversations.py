@@ -14,12 +14,14 @@ from instances import PATIENCE, until
 from loopback import free_port
 
 OWNERS = 8
+ADMIN_KEY = "for-the-tests"
 _direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 def fetch(url, body=None):
     data = None if body is None else json.dumps(body).encode()
-    request = urllib.request.Request(url, data, {"Content-Type": "application/json"})
+    headers = {"Content-Type": "application/json", "Authorization": f"Bearer {ADMIN_KEY}"}
+    request = urllib.request.Request(url, data, headers)
     with _direct.open(request, timeout=PATIENCE) as answer:
         return answer.read().decode()
 

@@ -10,7 +10,7 @@ import struct
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from conversations import Pool, converse, fetch, tokens, usable_after_a_loss
+from conversations import ADMIN_KEY, Pool, converse, fetch, tokens, usable_after_a_loss
 from installs import copy_model, missing
 from instances import SGLang, until
 from safetensors.numpy import load_file, save_file
@@ -20,9 +20,9 @@ pytestmark = pytest.mark.long
 
 PAGE = 16
 KEYS = 2  # of a page: K and V
-FLAGS = """--enable-hierarchical-cache --hicache-storage-backend mooncake --hicache-io-backend direct
+FLAGS = f"""--enable-hierarchical-cache --hicache-storage-backend mooncake --hicache-io-backend direct
 --hicache-ratio 2 --hicache-mem-layout page_first_direct --hicache-storage-prefetch-policy wait_complete
---skip-server-warmup --max-total-tokens 16384""".split()
+--skip-server-warmup --max-total-tokens 16384 --admin-api-key {ADMIN_KEY}""".split()
 
 
 def hashes(ids):

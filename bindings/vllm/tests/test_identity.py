@@ -286,7 +286,7 @@ def test_the_hashes_of_updates_and_adapters(model, tmp_path):
 
     store.patch_prefix_cache(SimpleNamespace(Scheduler=Scheduler))
     Scheduler().reset_prefix_cache(False)  # vLLM's own cache still has blocks of the checkpoint
-    assert scheduler.looks_up(cached=16) not in hashes and scheduler.saves() not in hashes
+    assert scheduler.looks_up(cached=16) == scheduler.saves() == hashes[2]  # only of this request
     Scheduler().reset_prefix_cache(True)
     assert scheduler.looks_up(cached=16) == scheduler.saves() == hashes[-1]
     users = MooncakeStoreScheduler(config(model, connector=STORE | {"kv_connector_extra_config": {"cache_prefix": "mine"}}))
