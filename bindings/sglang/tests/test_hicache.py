@@ -69,6 +69,7 @@ class Fleet(Pool):
     def serve(self, name, model=None, *flags):
         env = environment() | {"MOONCAKE_MASTER": self.address, "MOONCAKE_GLOBAL_SEGMENT_SIZE": "0"}
         env |= {"MOONCAKE_LOCAL_HOSTNAME": "127.0.0.1", "MOONCAKE_PROTOCOL": "tcp"}
+        env |= {"SGLANG_NCCL_SO_PATH": "absent"}  # two ranks would use it on CPUs too
         return SGLang(model or self.model, [*FLAGS, *flags], self.folder / f"{name}.log", env)
 
     def tuned(self, name, factor):
@@ -135,12 +136,13 @@ def update(server, model, **more):
     assert json.loads(fetch(f"{server.url}/update_weights_from_disk", body))["success"]
 
 
-def test_only_the_same_weights_share_blocks(fleet, server):
-    flush(server)
+def test_only_the_same_weights_share_blocks(fleet):
     fleet.renew(128 << 20)
     prompt, tuned, whole = tokens("weights", 20 * PAGE + 1), fleet.tuned("tuned", 1.5), 20 * PAGE
-    with fleet.serve("copy", fleet.tuned("copy", 1)) as copy, fleet.serve("tuned", tuned) as other:
-        old, loaded = from_the_store(server, prompt)
+    with contextlib.ExitStack() as stack:
+        models = {"original": fleet.model, "copy": fleet.tuned("copy", 1), "tuned": tuned}
+        server, copy, other = (stack.enter_context(fleet.serve(*named)) for named in models.items())
+        old, loaded = from_the_store(server.wait(), prompt)
         assert loaded == 0 and from_the_store(copy.wait(), prompt) == (old, whole)
         new, loaded = from_the_store(other.wait(), prompt)
         assert loaded == 0 and new != old
@@ -158,7 +160,15 @@ def test_only_the_same_weights_share_blocks(fleet, server):
         assert from_the_store(copy, prompt) == (new, 0)
         assert from_the_store(copy, longer) == (wanted, whole)
         assert from_the_store(server, longer) == (wanted, 2 * whole)  # the same update, and now flushed
-        update(server, fleet.model)
+
+
+def test_other_parallel_sizes_share_no_blocks(fleet, server):
+    """Their keys of rank 0 would be equal, but not their heads."""
+    prompt = tokens("ranks", 20 * PAGE + 1)
+    wanted, _ = from_the_store(server, prompt)
+    with fleet.serve("two-ranks", None, "--tp-size", "2") as two:
+        assert from_the_store(two.wait(), prompt) == (wanted, 0)
+        assert from_the_store(two, prompt) == (wanted, 20 * PAGE)
 
 
 def test_a_tag_of_the_user_keeps_sglangs_keys(fleet):

@@ -153,11 +153,12 @@ func endsOf(keys []Key) ends {
 // after a system prompt that is not stored yet.
 func (x *prompts) known(keys []Key, e ends, skip prompt) (p prompt, forks bool) {
 	last := len(keys) - 1
-	if p = cmp.Or(x.hinted(keys[last].Hash, skip), x.hinted(e.last, skip)); p != 0 {
+	p = cmp.Or(x.hinted(keys[last].Hash, skip), x.hinted(e.last, skip))
+	if p != 0 {
 		return p, false
 	}
 	for i := last - 1; i >= 0; i-- { // from the end, because other prompts may share the first keys
-		if p = x.hinted(keys[i].Hash, skip); p != 0 {
+		if p := x.hinted(keys[i].Hash, skip); p != 0 {
 			digest := digestOf(keys[i].Bytes)
 			endedHere := digest == 0 || x.hinted(digest, skip) == p
 			return p, !endedHere && i < last-1 // a single hint may have been overwritten

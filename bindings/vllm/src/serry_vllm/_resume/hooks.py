@@ -228,11 +228,12 @@ def _prompts_hooks(folder: str) -> tuple[Hook, ...]:
 
 def _store_hooks(folder: str) -> tuple[Hook, ...]:
     worker, scheduler = f"{folder}/worker.py", f"{folder}/scheduler.py"
+    match = "MooncakeStoreScheduler.get_num_new_matched_tokens"
     return (
         Hook(worker, "MooncakeStoreWorker.__init__", "self vllm_config", "kv_connector_extra_config KeyMetadata"),
         Hook(worker, "LookupKeyClient.lookup", "self req_id num_tokens block_hashes"),
         Hook(scheduler, "MooncakeStoreScheduler.__init__", "self vllm_config", "client"),
-        Hook(scheduler, "MooncakeStoreScheduler.get_num_new_matched_tokens", "self request num_computed_tokens", "client lookup block_hashes"),
+        Hook(scheduler, match, "self request num_computed_tokens", "client lookup block_hashes"),
         Hook(scheduler, "MooncakeStoreScheduler.build_connector_meta", "self scheduler_output", "finished_req_ids block_hashes"),
     )
 
