@@ -23,7 +23,7 @@ import (
 )
 
 // previousRelease is the commit with which this one must work together.
-const previousRelease = "c784aaa2"
+const previousRelease = "2064564a"
 
 // release has the programs of one source tree: the command, this package's tests, and testdata/engine.
 type release struct{ name, serry, tests, engine string }
@@ -211,6 +211,7 @@ func useAdditions(t *testing.T, previous *release) {
 		items := []store.Item{{Key: name(i)}, {Key: fmt.Sprint("missing-", i)}}
 		require.NoError(t, c.PrefetchBatch(ctx, items))
 		require.Equal(t, []error{nil, store.ErrNotFound}, []error{items[0].Err, items[1].Err})
+		require.NoError(t, c.NamePrompt(ctx, items))
 		holds(t, c, name(i), value(name(i), 64*kib))
 	}
 	require.NoError(t, second.Drain(ctx))
