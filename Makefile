@@ -32,7 +32,7 @@ help: ## list the targets and variables
 	@printf '  %-10s %s\n' \
 		PKG 'Go packages to build and check, such as PKG="./device/... ./mesh"; make test then skips Python' \
 		P 'number of packages tested at once (3)' \
-		STRICT '1 makes a missing tool or Python environment a failure instead of a skip' \
+		STRICT '1 makes a missing tool, Python environment or privilege a failure instead of a skip' \
 		UNITS 'words that select units of test-long by name, such as "vllm :./ep"' \
 		BUDGET 'the time after which test-long stops, such as 90m' \
 		PYTHON 'the Python that build/venv is made from (python3)' \

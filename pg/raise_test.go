@@ -289,7 +289,7 @@ func TestManyGroups(t *testing.T) {
 // TestLarge moves more data than the links can buffer.
 func TestLarge(t *testing.T) {
 	if testing.Short() {
-		t.Skip("short")
+		t.Skip("too slow for -short")
 	}
 	ws := worlds(t, 2, Config{Links: "tcp"})
 	ctx := within(t, 60*time.Second)

@@ -49,7 +49,7 @@ func TestStrictFailsWithoutPython(t *testing.T) {
 	for name, args := range map[string][]string{
 		"script":  {"sh", "-c", "echo Python is missing; exit 77"},
 		"needs":   {"--needs", "no/such/python", "false"},
-		"go test": {"printf", `    a_test.go:23: no python that imports torch: make %s\nDONE 1 tests, 1 skipped in 0.1s\n`, "python"},
+		"go test": {"printf", `=== SKIP: pg TestA (0.00s)\n    a_test.go:23: no python that imports torch: make %s\nDONE 1 tests, 1 skipped in 0.1s\n`, "python"},
 	} {
 		dir := t.TempDir()
 		step(t, dir, append([]string{"python", "1m"}, args...)...)
@@ -86,4 +86,20 @@ func leavesNothing(t *testing.T, script string) {
 		stat, err := os.ReadFile("/proc/" + strings.TrimSpace(pid) + "/stat")
 		return err != nil || strings.Contains(string(stat), ") Z ")
 	}, time.Minute, 10*time.Millisecond)
+}
+
+func TestStrictAllowsOnlyListedSkips(t *testing.T) {
+	dir := t.TempDir()
+	step(t, dir, "go", "1m", "printf", `%s\n`,
+		"=== SKIP: pg TestLong (0.00s)", "    a_test.go:9: needs -tags long", "",
+		"=== SKIP: pg TestRoot (0.00s)", "    a_test.go:19: network namespaces need root", "",
+		"DONE 10 tests, 2 skipped in 1.0s")
+	step(t, dir, "py", "1m", "printf", `%s\n`,
+		"SKIPPED [1] a.py:3: this torch has no NCCL", "SKIPPED [2] a.py:5: etcd is missing",
+		"=== 5 passed, 3 skipped in 2.00s ===")
+	_, code := run(t, dir, "", "./summary.sh")
+	require.Zero(t, code)
+	out, code := run(t, dir, "1", "./summary.sh")
+	require.Equal(t, 1, code)
+	require.Regexp(t, `(?s)FAILED go: [^\n]*TestRoot.*FAILED py: [^\n]*etcd is missing.* 2 failed,`, out)
 }

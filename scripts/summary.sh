@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Prints the outcomes that step.sh recorded: one line per step, what failed, and the totals. Exits with 1 if anything failed.
-# With STRICT=1, a skipped step is a failure, and so is a Go test that was skipped for lack of a Python environment.
+# With STRICT=1, a skipped step is a failure, and so is a test that was skipped for a reason that allowed-skips.txt lacks.
 set -euo pipefail
 results=${CHECK_DIR:-build/checks}
 
@@ -8,6 +8,15 @@ results=${CHECK_DIR:-build/checks}
 count() {
 	{ grep -shE '^DONE [0-9]+ tests?|^=+ [0-9]+ [a-z]+.* in [0-9.]+s' "$1" || true; } |
 		awk -v words="^($2),?\$" '{ for (i = 2; i <= NF; i++) if ($i ~ words) n += $(i - 1) } END { print n + 0 }'
+}
+
+# unlisted_skips LOG prints the skipped tests of gotestsum and pytest whose reasons are not allowed.
+unlisted_skips() {
+	awk '/^(=== |DONE |SKIPPED )/ && test { print test; test = "" }
+		/^SKIPPED / { print }
+		/^=== SKIP: / || test { test = test (test ? " " : "") $0 }
+		END { if (test) print test }' "$1" 2>/dev/null |
+		grep -vF -f <(grep -v '^#\|^$' "$(dirname "${BASH_SOURCE[0]}")/allowed-skips.txt") | cut -c 1-300 || true
 }
 
 # The end of the output may be all that a CI service shows, so it repeats how the first failed Go tests begin.
@@ -42,8 +51,10 @@ while read -r step; do
 	while read -r test; do
 		problems+=("FAILED $step: $test")
 	done < <(sed -nE 's/^(=== FAIL:|FAILED|ERROR) //p' "$log" 2>/dev/null)
-	if [ "${STRICT:-0}" != 0 ] && grep -qsE '_test\.go:[0-9]+: .*make python' "$log"; then
-		failed=$((failed + 1)) problems+=("FAILED $step: Go tests were skipped because the Python environment is missing")
+	if [ "${STRICT:-0}" != 0 ]; then
+		while read -r test; do
+			failed=$((failed + 1)) problems+=("FAILED $step: a skip that STRICT=1 does not allow: $test")
+		done < <(unlisted_skips "$log")
 	fi
 
 	printf '%-14s %5d passed %4d failed %4d skipped %5ds\n' "$step" "$passed" "$failed" "$skipped" "$seconds"

@@ -8,6 +8,7 @@ import (
 
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/store/internal/session"
+	"github.com/serry-project/serry/transfer"
 )
 
 // Get returns the value of a key, or ErrNotFound.
@@ -170,6 +171,10 @@ func (o *operation) get(s *session.Session, batch []int) error {
 		}
 	}
 	o.objects = slices.DeleteFunc(o.objects, func(x object) bool {
+		if err := o.items[x.item].Err; errors.Is(err, transfer.ErrTimeout) && allSilent(x.layout.Locations) {
+			o.items[x.item].Err = fmt.Errorf("%w; %w", err, errSilent) // the last attempt was its one try
+			return true
+		}
 		o.items[x.item].Err = o.prepareBuffers(&x)
 		return o.items[x.item].Err != nil
 	})

@@ -151,12 +151,17 @@ func (o *operation) chooseSource(s *session.Session, st *stripe) error {
 	case st.target != nil:
 		st.tried, st.err = st.tried|1<<(st.source%64), nil
 		return nil
-	case !errors.Is(st.err, ErrCorrupt) && !slices.ContainsFunc(st.locations, func(at protocol.Location) bool { return !at.Silent }):
+	case !errors.Is(st.err, ErrCorrupt) && allSilent(st.locations):
 		return fmt.Errorf("%w; %w", st.err, errSilent)
 	case st.failed && errors.Is(st.err, ErrCorrupt): // a replica that could not be read may be intact
 		return fmt.Errorf("%w: %v, and another replica could not be read", ErrTransfer, st.err)
 	}
 	return st.err
+}
+
+// allSilent reports whether none of the replicas has an owner that answers the master.
+func allSilent(replicas []protocol.Location) bool {
+	return !slices.ContainsFunc(replicas, func(at protocol.Location) bool { return !at.Silent })
 }
 
 // collect merges the checksums and errors of o.spans into their stripes.

@@ -62,7 +62,7 @@ def headlines() -> str:
     beside_mpi = (stepping, step), ("The same over TCP", remote)
     table = [
         ["case", "result", "for comparison"],
-        [killed, kill["p50"], f"that is the median; the slowest took {kill['max']}"],
+        [f"{killed}, median", kill["p50"], f"the slowest took {kill['max']}"],
         [cut_off, host["longest time"], "1 s of that is the heartbeat limit"],
         *([label, cells["serry"], f"{cells['serry/MPI']} times MPI's time"] for label, cells in beside_mpi),
         [paused, stream["with the store"], f"{stream['without it']} without the store"],

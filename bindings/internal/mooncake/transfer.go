@@ -22,6 +22,9 @@ import (
 // maxPayload caps the size from which a batch's timeout is computed, so that the timeout cannot overflow.
 const maxPayload = 1 << 50
 
+// submitTimeout is how long Submit waits for the handshake with a new peer.
+const submitTimeout = 10 * time.Second
+
 // Batch moves Sizes[i] bytes between the addresses Local[i] and Remote[i]. The slices have equal lengths. Local memory need not
 // be registered, and entries of size 0 are skipped.
 type Batch struct {
@@ -104,7 +107,7 @@ func (p *Pending) Wait() error {
 func (e *Engine) Submit(b *Batch) (*Pending, error) {
 	when, err := e.admit(b)
 	if err == nil && e.peers.cached(b.Peer) == nil {
-		_, err = e.refresh(e.ctx, b.Peer, when.deadline)
+		_, err = e.refresh(e.ctx, b.Peer, when.began.Add(min(e.timeout, submitTimeout)))
 	}
 	if err != nil {
 		return nil, err

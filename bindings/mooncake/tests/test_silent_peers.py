@@ -24,10 +24,10 @@ class Writer:
         self.threads = stack.enter_context(ThreadPoolExecutor(10))
         self.stack = stack
 
-    def decoder(self, kind="serry"):
+    def decoder(self, kind="serry", known=True):
         decoder = self.stack.engine(kind)
         decoder.cache = decoder.buffer(32 * SIZE)
-        assert self.write(decoder, 31).result() == 0
+        assert not known or self.write(decoder, 31).result() == 0
         return decoder
 
     def write(self, decoder, block):
@@ -70,16 +70,17 @@ def test_a_silent_peer_does_not_hold_all_threads(stack, monkeypatch, links, kind
         assert blocks == [untouched if code else written for code in codes]
 
 
-def test_a_pause_fails_no_call_of_sglang(stack, monkeypatch):
+@pytest.mark.parametrize(("known", "seconds"), [(True, 6), pytest.param(False, 11, marks=pytest.mark.long)])
+def test_a_pause_fails_no_call_of_sglang(stack, monkeypatch, known, seconds):
     monkeypatch.setenv("SERRY_LINKS", "tcp")
     monkeypatch.setitem(sys.modules, "sglang", sys)
     writer = Writer(stack)
-    paused = writer.decoder()
+    paused = writer.decoder(known=known)
     stop(paused)
     began = time.monotonic()
     writes = [writer.write(paused, block) for block in range(10)]
-    time.sleep(6)
+    time.sleep(seconds)
     paused.process.send_signal(signal.SIGCONT)
-    if time.monotonic() - began > 12:
+    if time.monotonic() - began > 13:
         pytest.skip("the machine has stalled, so the pause was a long one")
     assert [write.result(engines.PATIENCE) for write in writes] == [0] * 10

@@ -3,12 +3,25 @@
 // Test files do not carry that tag themselves, so make test compiles and lints the long tests with the short ones.
 package long
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/serry-project/serry/internal/base/race"
+)
 
 // Only skips the test unless the tag is set.
 func Only(t testing.TB) {
 	if !Enabled {
 		t.Helper()
 		t.Skip("needs -tags long")
+	}
+}
+
+// Slow skips the test under -short, which is for quick runs while one works. make race sets -short
+// for another purpose, so the test still runs under the race detector.
+func Slow(t testing.TB) {
+	if testing.Short() && !race.Enabled {
+		t.Helper()
+		t.Skip("too slow for -short")
 	}
 }

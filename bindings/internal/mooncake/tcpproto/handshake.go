@@ -78,8 +78,11 @@ func dial(ctx context.Context, addr string) (*net.TCPConn, error) {
 
 // call sends one request to the handshake port at addr, and returns the text of the answer.
 func call(ctx context.Context, addr string, kind byte, request any) ([]byte, error) {
-	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
-	defer cancel()
+	if _, limited := ctx.Deadline(); !limited {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, handshakeTimeout)
+		defer cancel()
+	}
 	c, err := dial(ctx, addr)
 	if err != nil {
 		return nil, err

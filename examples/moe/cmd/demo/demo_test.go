@@ -163,7 +163,7 @@ func TestOneReplicaIsNotEnough(t *testing.T) {
 // One wrong bit in the weights of one replica is noticed.
 func TestOneFlippedBitIsNoticed(t *testing.T) {
 	if testing.Short() {
-		t.Skip("long")
+		t.Skip("too slow for -short")
 	}
 	dir := t.TempDir()
 	code, _, _ := runDemo(t, dir, "--flip", "1", "--no-kill", "--temperature", "0")
