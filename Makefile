@@ -87,6 +87,10 @@ demo-picture: ## run the demo, and make its timeline the README's picture
 test: ## run the static checks and the Go and Python tests
 	$(call checks,check-all)
 
+.PHONY: test-short
+test-short: ## run go test -short as a new contributor would: without root and without Python
+	$(call checks,check-short)
+
 test-long: deps binaries ## run the full test matrices, soak tests, race detector, RDMA, arm64, wheels, every torch version, Mooncake and the engines (hours; resumes)
 	@scripts/long.py --budget '$(BUDGET)' $(UNITS)
 

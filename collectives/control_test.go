@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/internal/testing/long"
 
 	"github.com/stretchr/testify/require"
 )
@@ -15,6 +16,7 @@ import (
 func hostWords(words []byte) controlTable { return controlTable{machine{}, words} }
 
 func TestClaim(t *testing.T) {
+	long.Slow(t)
 	words := make([]byte, WordsBytes)
 	r := rand.New(rand.NewPCG(5, 6))
 	dec := func(off int) controlWord { return controlWord(host.Word64(words, off).Load()) }
@@ -166,6 +168,7 @@ var errKilled = errors.New("killed")
 // TestClaimInAnyOrder interleaves, one access at a time, processes that claim an entry for the same group, while other groups come and go
 // and processes die. All survivors must get the same entry.
 func TestClaimInAnyOrder(t *testing.T) {
+	long.Slow(t)
 	var waited, gaveUp, died int
 	for seed := range uint64(20_000) {
 		r := rand.New(rand.NewPCG(seed, 8))

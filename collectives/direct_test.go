@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/testing/long"
 
 	"github.com/stretchr/testify/require"
 )
@@ -22,6 +23,7 @@ func settled(t *testing.T, hosts, size int) *sim {
 // A rank that cancels gets its buffers back at once, and the others learn of it later. They must complete with the right result, or not at
 // all.
 func TestInputOfRankThatCancels(t *testing.T) {
+	long.Slow(t)
 	completed := 0
 	for seed := range uint64(300) {
 		r := rand.New(rand.NewPCG(seed, 1))

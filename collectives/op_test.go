@@ -11,6 +11,7 @@ import (
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/internal/base/race"
+	"github.com/serry-project/serry/internal/testing/long"
 
 	"github.com/stretchr/testify/require"
 )
@@ -81,6 +82,7 @@ func (k *task) verify(x *simRank, o *Op) error {
 
 // TestSizes runs each operation at the size limits of staging buffers and chunks, on 1 to 3 ranks (6 with the tag long), on 1 to 3 hosts.
 func TestSizes(t *testing.T) {
+	long.Slow(t)
 	for size := 1; size <= 6; size++ {
 		if !full && size > 3 {
 			continue
@@ -95,6 +97,7 @@ func TestSizes(t *testing.T) {
 
 // TestLargeStagingBuffers is like TestSizes, with staging buffers that exceed the eager size and hold the whole ring of chunks.
 func TestLargeStagingBuffers(t *testing.T) {
+	long.Slow(t)
 	if race.Enabled {
 		t.Skip("it would take a minute, and has one goroutine")
 	}
@@ -168,6 +171,7 @@ func (x *simRank) share(c *Call) []byte {
 // TestSchedules runs random operations, several at a time, in random interleavings and with deaths at random moments. It checks every
 // result, and that the survivors agree.
 func TestSchedules(t *testing.T) {
+	long.Slow(t)
 	seed := uint64(time.Now().UnixNano())
 	count := 600
 	if !full || testing.Short() {

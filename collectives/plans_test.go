@@ -12,6 +12,7 @@ import (
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/internal/base/race"
+	"github.com/serry-project/serry/internal/testing/long"
 
 	"github.com/stretchr/testify/require"
 )
@@ -44,6 +45,7 @@ func (w *sim) all(k *task, keep bool, done func(*simRank, *Op)) {
 // For every algorithm, link type, chunk size and set of inactive ranks, the result has the same bits as a naive loop. An algorithm that
 // reorders the sums must match the loop only for integers, but all ranks must still agree.
 func TestEveryPlanGivesTheSameBits(t *testing.T) {
+	long.Slow(t)
 	sizes := []int{2, 3, 4, 5, 6, 7, 8, 11}
 	if !full {
 		sizes = []int{2, 5, 8}

@@ -13,6 +13,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/testing/long"
 
 	"github.com/stretchr/testify/require"
 )
@@ -124,6 +125,7 @@ func int32s(n, first, step int) []byte {
 }
 
 func TestMembersWithOnlySend(t *testing.T) {
+	long.Slow(t)
 	const n, all = sendOnlyPart, sendOnlyRanks * sendOnlyPart
 	sizes := []int{n, n, n}
 	in := [][]byte{int32s(all, 1, 1), int32s(all, 2, 3), int32s(all, 3, 5)}

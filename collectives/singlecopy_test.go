@@ -9,6 +9,7 @@ import (
 
 	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/testing/long"
 
 	"github.com/stretchr/testify/require"
 )
@@ -93,6 +94,7 @@ func TestOnlyRanksThatHaveNotReadAreMissing(t *testing.T) {
 
 // The results stay right although reads fail at random, and a rank dies after a random step.
 func TestSingleCopiesWithFaults(t *testing.T) {
+	long.Slow(t)
 	ended := map[bool]int{} // counts the finished operations, by whether they used a single copy
 	for seed := range uint64(40) {
 		r := rand.New(rand.NewPCG(seed, 2))

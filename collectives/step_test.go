@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // These tests interleave every load, store and swap of a shared word. Each rank's caller and event loop is a coroutine that pauses before
@@ -249,6 +251,7 @@ func (w *stepSim) decide() {
 
 // TestSteps is like TestSchedules, but interleaves single accesses to shared words, and kills ranks in the middle of a step.
 func TestSteps(t *testing.T) {
+	long.Slow(t)
 	seed := uint64(time.Now().UnixNano())
 	count := 400
 	if !full || testing.Short() {

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // These tests run Sleep, wakeWaiters and Wake in three threads, in every order of their accesses to the futex words. In every state, a
@@ -190,6 +192,7 @@ func wakes(programs ...string) (states int, bad string) {
 
 // TestWakes explores three threads with any four actions in total, or five with the build tag long.
 func TestWakes(t *testing.T) {
+	long.Slow(t)
 	most, states := 4, 0
 	if full {
 		most = 5

@@ -30,6 +30,7 @@ func rounds(n int) int {
 
 // Ranks close the Buffer at random points, also in the middle of a step. Those that go on must see the same ranks in every step.
 func TestRanksCloseOneByOne(t *testing.T) {
+	long.Slow(t)
 	const ranks, steps = 4, 6
 	bothLinks(t, func(t *testing.T, pc pg.Config) {
 		var seen sync.Map
@@ -67,6 +68,7 @@ func TestRanksCloseOneByOne(t *testing.T) {
 }
 
 func TestClosingTogetherKeepsTheView(t *testing.T) {
+	long.Slow(t)
 	bothLinks(t, func(t *testing.T, pc pg.Config) {
 		onRanks(t, 3, pc, func(ctx context.Context, w *pg.World) error {
 			cfg := small(t, 3, 1, Fail)

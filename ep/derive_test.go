@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -116,6 +117,7 @@ func TestReservedRowsAreKept(t *testing.T) {
 }
 
 func TestSetTimeoutEvictsALateRank(t *testing.T) {
+	long.Slow(t)
 	done := make(chan struct{}, 2)
 	onRanks(t, 3, pg.Config{}, func(ctx context.Context, w *pg.World) error {
 		g, err := w.Sub(ctx, nil, pg.Options{Timeout: time.Hour})

@@ -15,6 +15,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/executor"
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -104,6 +105,7 @@ func onGPUs(t *testing.T, n int, pc pg.Config, cfg Config, f func(ctx context.Co
 }
 
 func TestGPULayoutsAndTypes(t *testing.T) {
+	long.Slow(t)
 	bothLinks(t, func(t *testing.T, pc pg.Config) {
 		for _, n := range []int{1, 3} {
 			onGPUs(t, n, pc, small(t, n, 1, Fail), func(ctx context.Context, w *pg.World, first *Buffer) error {
@@ -363,6 +365,7 @@ func TestGPUStickyErrorDropsOnlyItsRank(t *testing.T) {
 
 // The driver's counters cover the whole process, so the ranks go through each phase together, and rank 0 reads the counters in between.
 func TestGPUSteadyState(t *testing.T) {
+	long.Slow(t)
 	gputest.Simulated(t)
 	t.Run("kernels read the peers", func(t *testing.T) {
 		steadyState(t, 4, func(c gputest.Counters, _ int) bool { return c.PeerBytes == 0 })

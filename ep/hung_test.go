@@ -186,6 +186,7 @@ func awaitBlame(ctx context.Context, w *pg.World) error {
 }
 
 func TestStatusNamesAHungCaller(t *testing.T) {
+	long.Slow(t)
 	hungClusters(t, func(t *testing.T, c cluster) {
 		c.run(t, hungConfig, func(ctx context.Context, w *pg.World, buf *Buffer) error {
 			all, finish := scripts(ctx, w, buf, 5*time.Minute)
@@ -223,6 +224,7 @@ func (c cluster) scriptCalls(t *testing.T) (names []string) {
 }
 
 func TestHungCallerIsEvicted(t *testing.T) {
+	long.Slow(t)
 	hungClusters(t, func(t *testing.T, c cluster) {
 		atOnce := 5
 		if c.gpu { // the worlds would share their callers' streams
@@ -277,6 +279,7 @@ func awaitEviction(ctx context.Context, w *pg.World) error {
 
 // One rank waits for each half only after the others have completed it.
 func TestPeersNeedNoWaitingCall(t *testing.T) {
+	long.Slow(t)
 	cfg := hungConfig
 	cfg.Hidden = 80_000 // a stream needs a credit
 	cluster{hosts: []int{0, 0, 1, 1}, opts: relayAlways}.run(t, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
@@ -296,6 +299,7 @@ func TestPeersNeedNoWaitingCall(t *testing.T) {
 
 // A step on GPUs needs Recv from every rank, so this order is a real cycle.
 func TestGPUCycleIsADeadlock(t *testing.T) {
+	long.Slow(t)
 	cluster{hosts: []int{0, 0}, gpu: true}.run(t, hungConfig, func(ctx context.Context, w *pg.World, buf *Buffer) error {
 		calls := stepScript(ctx, "", buf, 3*time.Second)
 		must(0, calls[0].do())
@@ -312,6 +316,7 @@ func TestGPUCycleIsADeadlock(t *testing.T) {
 
 // Rank 0 waits in a barrier whose timeout has expired, while the others need it to repeat its dispatch.
 func TestRepeatingInTheBackgroundIsNoDeadlock(t *testing.T) {
+	long.Slow(t)
 	cfg := hungConfig
 	cfg.Policy = Continue
 	cluster{hosts: []int{0, 0, 0, 0}}.run(t, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
@@ -343,6 +348,7 @@ func TestRepeatingInTheBackgroundIsNoDeadlock(t *testing.T) {
 
 // The others complete a step without the hung rank's last call, and then end their programs.
 func TestLeaveEndsBesideAHungCaller(t *testing.T) {
+	long.Slow(t)
 	for _, last := range []string{"StartCombine", "Pair.StartCombine"} {
 		t.Run(last, func(t *testing.T) {
 			var left sync.WaitGroup

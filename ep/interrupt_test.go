@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -32,6 +33,7 @@ func interruptStep(ctx context.Context, buf *Buffer, how string) {
 }
 
 func TestInterruptedRankIsALossIfItEnds(t *testing.T) {
+	long.Slow(t)
 	ends := map[string]func(context.Context, *pg.World, *Buffer) error{
 		"exits":  func(_ context.Context, w *pg.World, _ *Buffer) error { return w.Close() },
 		"leaves": func(ctx context.Context, w *pg.World, _ *Buffer) error { return w.Leave(ctx) },

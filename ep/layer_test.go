@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
 )
@@ -217,6 +218,7 @@ func TestDeadlockWithAStep(t *testing.T) {
 
 // Rank 0 runs an extra step, so rank 1 waits for it in their subgroup. The others are in their next pass.
 func TestRankThatWaitsForTheCulpritStays(t *testing.T) {
+	long.Slow(t)
 	withBuffer(t, 5, pg.Config{}, small(t, 5, 3, Rerun), func(ctx context.Context, w *pg.World, buf *Buffer) error {
 		pair := must(w.Sub(ctx, []int{0, 1}, pg.Options{}))
 		must(0, buf.SetTimeout(2*time.Second))

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
 )
@@ -24,6 +25,7 @@ func bothLinks(t *testing.T, f func(t *testing.T, pc pg.Config)) {
 }
 
 func TestLayoutsAndTypes(t *testing.T) {
+	long.Slow(t)
 	bothLinks(t, func(t *testing.T, pc pg.Config) {
 		for _, n := range []int{1, 3} {
 			onRanks(t, n, pc, func(ctx context.Context, w *pg.World) error {
@@ -51,6 +53,7 @@ func TestLayoutsAndTypes(t *testing.T) {
 // Rows above the inline size are read by the other hosts. Each token has more choices than there are ranks, so most tokens go to several
 // experts of one rank.
 func TestLargeRowsBetweenHosts(t *testing.T) {
+	long.Slow(t)
 	onRanks(t, 3, pg.Config{Links: "tcp"}, func(ctx context.Context, w *pg.World) error {
 		for i := range 8 {
 			cfg := Config{Experts: 7, TopK: 4, Hidden: 8192, MaxTokens: 40, Placement: mustPlace(t, 7, 3, 1+i%2), Align: 4,
@@ -263,6 +266,7 @@ func TestRoutingIsReusedUntilItIsStale(t *testing.T) {
 
 // The last rank is lost before its dispatch, or between dispatch and combine. The survivors run a collective between the two halves.
 func TestPoliciesWithACollectiveInBetween(t *testing.T) {
+	long.Slow(t)
 	bothLinks(t, func(t *testing.T, pc pg.Config) {
 		for i := range 3*2 + 2 {
 			cfg, late := small(t, 3, 2, Policy(min(i/2, 2))), i%2 == 1 || i >= 6

@@ -20,6 +20,7 @@ import (
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
 )
@@ -130,6 +131,7 @@ func (c cluster) checkRelayedLayouts(t *testing.T, hidden, cases int) int {
 
 // The reference depends on AnyOrder but not on the plan, so relays change no bit.
 func TestRelaysChangeNoBit(t *testing.T) {
+	long.Slow(t)
 	bothMemories(t, func(t *testing.T, c cluster) {
 		require.Positive(t, c.checkRelayedLayouts(t, 130, 8))
 		c.opts.Plan = plan.OneShot
@@ -140,6 +142,7 @@ func TestRelaysChangeNoBit(t *testing.T) {
 }
 
 func TestRelaysOfLargeRows(t *testing.T) {
+	long.Slow(t)
 	require.Positive(t, cluster{hosts: []int{0, 0, 1, 1}, opts: relayAlways}.checkRelayedLayouts(t, 50_000, 1))
 }
 

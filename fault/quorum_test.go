@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // forWaitingLabs runs a scenario with different message delays, in worlds whose ranks wait for a quorum.
@@ -37,6 +39,7 @@ func (l *lab) wantAll(n int) {
 }
 
 func TestHostsReturnOneByOne(t *testing.T) {
+	long.Slow(t)
 	forWaitingLabs(t, []int{0, 0, 1, 1, 2, 2}, false, func(l *lab) {
 		l.w.cut(func(p, q *proc) bool { return p.host != q.host && (p.host == 2 || q.host == 2) }, 5*simHL/2)
 		l.w.cut(func(p, q *proc) bool { return p.host != q.host }, 3*simHL/2)
@@ -61,6 +64,7 @@ func TestTheWitnessReturnsBeforeTheOtherHalf(t *testing.T) {
 
 // The second outage begins in the grace period of the first, and the witness returns just as that period would end.
 func TestASecondOutageOfTheWitnessAndTheOtherHalf(t *testing.T) {
+	long.Slow(t)
 	forWaitingLabs(t, []int{0, 0, 1, 1}, true, func(l *lab) {
 		l.w.opTimeout = l.w.quorumTimeout // otherwise a half that happens to be one operation ahead rightly gives up during the outage
 		outage := func(d Time) {
@@ -221,6 +225,7 @@ func TestAStalledLinkIsTheReason(t *testing.T) {
 // During an outage the ranks report each other as silent. Much later a host is lost, and one survivor notices that
 // after the other. The old report of the lost rank must not make this look like a broken link.
 func TestAnOutageLeavesNoEvidenceAgainstHealthyRanks(t *testing.T) {
+	long.Slow(t)
 	for n := range 18 {
 		last, lost := n%3, n/3%3
 		delayed := (lost + 1 + n/9) % 3

@@ -243,6 +243,7 @@ func (w *world) onStep(n int, crash bool) {
 }
 
 func TestSimulationOfHalves(t *testing.T) {
+	long.Slow(t)
 	if *simSeed != 0 {
 		w := simulateHalves(*simSeed, true)
 		fmt.Fprintln(os.Stdout, w.log.String())

@@ -276,6 +276,7 @@ func (w *world) unsettled() (what []string) {
 }
 
 func TestSimulation(t *testing.T) {
+	long.Slow(t)
 	if *simSeed != 0 {
 		w := simulate(*simSeed, true)
 		fmt.Fprintln(os.Stdout, w.log.String())

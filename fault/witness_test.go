@@ -7,6 +7,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // newHalves returns a lab with a witness and two hosts of two ranks each.
@@ -87,6 +89,7 @@ func TestTheLowestHalfIsLost(t *testing.T) { // the half is lost with its host, 
 }
 
 func TestWitnessDoesNotAnswer(t *testing.T) {
+	long.Slow(t)
 	for name, trouble := range map[string]func(*world){
 		"it is down":         func(w *world) { w.witness.down = true },
 		"it has no record":   func(w *world) { w.witness.held = nil },

@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // link connects a child and m, with either side as the dialler.
@@ -29,6 +31,7 @@ func (k *kid) link(m *Mesh) *Peer {
 
 // TestP6Killed measures the time from kill -9 to Handler.Died.
 func TestP6Killed(t *testing.T) {
+	long.Slow(t)
 	for _, c := range []struct {
 		name  string
 		args  []string

@@ -16,6 +16,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // cut breaks the connection that carries a peer's link.
@@ -278,6 +279,7 @@ func slowRelay(t *testing.T, to string, delay time.Duration) string {
 }
 
 func TestSlowHandshakeRestoresTheLink(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	ra, rb, got := newRec(), newRec(), make(chan struct{})
 	rb.frame = func(*Peer, *device.Frame) { close(got) }
@@ -300,6 +302,7 @@ func TestSlowHandshakeRestoresTheLink(t *testing.T) {
 
 // The dialler's first handshake times out at its last message, so only the acceptor has a link. The dialler is then slow to try again.
 func TestLateSecondDialCompletesAHalfMadeLink(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	ra, rb, got := newRec(), newRec(), make(chan struct{})
 	rb.frame = func(*Peer, *device.Frame) { close(got) }

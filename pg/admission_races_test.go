@@ -16,6 +16,7 @@ import (
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/internal/base/slots"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/pg/internal/bootstrap"
 )
@@ -152,6 +153,7 @@ func TestJoinersThatCannotReachEachOther(t *testing.T) {
 // Operation 5 lies before the cut of one loss, and after the cut of the next. It must fail with the second loss on all members, whether
 // or not the first has been reported yet.
 func TestOperationFailsWithTheLossThatCutIt(t *testing.T) {
+	long.Slow(t)
 	for _, returned := range []bool{false, true} {
 		g, first, second := worlds(t, 1, Config{})[0].Group, &RankLost{Epoch: 2}, &RankLost{Epoch: 3}
 		require.True(t, g.driver.lock.tryLock())

@@ -8,12 +8,14 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/serry-project/serry/endpoint"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/rendezvous"
 )
 
 // All ranks are restarted on their old ports, while the rendezvous still has their old world. They must not mistake each other's new
 // listeners for members of that world.
 func TestRestartAtFixedPorts(t *testing.T) {
+	long.Slow(t)
 	ctx, store := within(t, time.Minute), rendezvous.NewMem()
 	listen := []string{"127.0.0.1:0", "127.0.0.1:0"}
 	for range 2 {

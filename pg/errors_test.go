@@ -12,6 +12,7 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/rendezvous"
 
 	"github.com/stretchr/testify/require"
@@ -134,6 +135,7 @@ func TestMismatch(t *testing.T) {
 }
 
 func TestDeadlock(t *testing.T) {
+	long.Slow(t)
 	links(t, func(t *testing.T, cfg Config) {
 		for n := 2; n <= 3; n++ {
 			t.Run(fmt.Sprint(n), func(t *testing.T) {

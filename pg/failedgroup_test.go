@@ -13,12 +13,14 @@ import (
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg/internal/p2p"
 )
 
 // The members of a failed group keep its memory for a rank that has not completed the same operations, and free it once that rank is
 // lost.
 func TestFailedGroupIsReleased(t *testing.T) {
+	long.Slow(t)
 	links(t, func(t *testing.T, cfg Config) {
 		for _, mode := range []Mode{Continue, Raise} {
 			t.Run(mode.String(), func(t *testing.T) {
@@ -122,6 +124,7 @@ func TestCloseAfterGivingUp(t *testing.T) {
 
 // This test creates more failed groups than a host has control words, so their words must be reused.
 func TestManyFailedGroups(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	ws := worlds(t, 2, Config{})
 	ctx := within(t, 60*time.Second)

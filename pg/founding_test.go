@@ -14,6 +14,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/pg/internal/bootstrap"
 	"github.com/serry-project/serry/rendezvous"
@@ -21,6 +22,7 @@ import (
 
 // A rank that dies before the founding, and is restarted as a replacement, takes part in founding the world.
 func TestFounderRestarts(t *testing.T) {
+	long.Slow(t)
 	links(t, func(t *testing.T, cfg Config) {
 		for _, dead := range []int{0, 1, 2} {
 			for _, late := range []bool{false, true} { // if late is set, the other ranks start before the restart, and wait for it

@@ -17,6 +17,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
 	"github.com/serry-project/serry/internal/compute/vec/naive"
+	"github.com/serry-project/serry/internal/testing/long"
 
 	"github.com/stretchr/testify/require"
 )
@@ -191,6 +192,7 @@ func everyOperation(t *testing.T, ws []*World, rs []*gpuRank, seeds int, element
 }
 
 func TestGPUCollectivesHaveTheBitsOfTheHost(t *testing.T) {
+	long.Slow(t)
 	for _, l := range []string{"auto", "tcp"} {
 		for _, n := range []int{1, 2, 3, 8} {
 			t.Run(fmt.Sprint(l, n), func(t *testing.T) {
@@ -203,6 +205,7 @@ func TestGPUCollectivesHaveTheBitsOfTheHost(t *testing.T) {
 }
 
 func TestGPUEveryPlan(t *testing.T) {
+	long.Slow(t)
 	for _, a := range plan.Algorithms() {
 		t.Run(a.ID.String(), func(t *testing.T) {
 			opts := Options{SlotBytes: 8 << 10, Plan: a.ID, AnyOrder: a.Reorders, Mode: Mode(a.ID % 2)}
@@ -244,6 +247,7 @@ func TestGPUOperationsAfterALoss(t *testing.T) {
 }
 
 func TestGPUSteadyState(t *testing.T) {
+	long.Slow(t)
 	gputest.Simulated(t)
 	const n, size = 3, 6 << 20
 	ws, rs := gpuWorlds(t, n, 2*size, Config{}, gputest.Open)
@@ -421,6 +425,7 @@ func TestGPUStickyErrorDropsOnlyItsRank(t *testing.T) {
 }
 
 func TestGPURankWithAStuckStreamIsEvicted(t *testing.T) {
+	long.Slow(t)
 	gputest.Need(t, 3)
 	ws, rs := gpuWorlds(t, 3, 1<<20, Config{Options: Options{Timeout: 2 * time.Second}}, gputest.Open)
 	// Loading the kernels waits for all streams, so it must come first.
@@ -436,6 +441,7 @@ func TestGPURankWithAStuckStreamIsEvicted(t *testing.T) {
 }
 
 func TestGPUStreamsThatAreAllLateEvictNobody(t *testing.T) {
+	long.Slow(t)
 	gputest.Need(t, 2)
 	ws, rs := gpuWorlds(t, 2, 1<<20, Config{Options: Options{Timeout: 2 * time.Second}}, gputest.Open)
 	for _, r := range rs {
@@ -452,6 +458,7 @@ func message(n, salt int) []byte {
 
 // Both ranks send before they receive. The messages exceed the window, and one tag carries every combination of host and GPU memory.
 func TestGPUMessages(t *testing.T) {
+	long.Slow(t)
 	links(t, func(t *testing.T, cfg Config) {
 		ws, rs := gpuWorlds(t, 2, 96<<20, cfg, gputest.Open)
 		sizes := []int{1, 24, 24, 24, 300_000, 300_000, 300_001, 0, 9 << 20, 5, 5, 5, 9<<20 + 1}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/rendezvous"
 
 	"github.com/stretchr/testify/require"
@@ -73,6 +74,7 @@ func idlesProgram(args []string, out io.Writer) error {
 
 // A rank is replaced repeatedly. The survivors unmap the dead processes' memory, although they have idle groups with unreported losses.
 func TestDeadMemoryIsUnmapped(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	dir := t.TempDir()
 	start := func(rank int, how string) *harness.Proc {

@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // carryOn makes a call that needs no other rank, and shows that the program is not ending.
@@ -84,6 +85,7 @@ func TestCancelledRankIsALossIfItEnds(t *testing.T) {
 }
 
 func TestCancelledRankThatIdlesIsLate(t *testing.T) {
+	long.Slow(t)
 	links(t, func(t *testing.T, cfg Config) {
 		ws, ctx := worlds(t, 2, cfg), within(t, time.Minute)
 		groups := twoSubgroups(ctx, t, ws, Options{Timeout: time.Second})

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/rendezvous"
 )
 
@@ -58,6 +59,7 @@ func TestTwoJobsNeverFormOneWorld(t *testing.T) {
 
 // A job that has ended leaves its world at a rendezvous that outlives it, whether or not the world had started.
 func TestNextJobReplacesTheWorldOfAnEndedOne(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	for ranks := 1; ranks <= sized(1, 2); ranks++ {
 		dir := t.TempDir()

@@ -15,6 +15,7 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg/internal/p2p"
 )
 
@@ -30,6 +31,7 @@ func waits(ctx context.Context, works ...*Work) error {
 
 // Ranks that all start sends of much more than Window, and only then receive in any order, do not deadlock.
 func TestSendsBeforeReceives(t *testing.T) {
+	long.Slow(t)
 	links(t, func(t *testing.T, cfg Config) {
 		ws := worlds(t, 3, cfg)
 		ctx := within(t, 60*time.Second)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/testing/long"
 
 	"github.com/stretchr/testify/require"
 )
@@ -63,6 +64,7 @@ func TestSmallOperationsDoNotAllocate(t *testing.T) {
 // No blocking operation allocates in the steady state. The test's world can grow, so the operations also have to pad the caller's counts to
 // its capacity.
 func TestNoOperationAllocates(t *testing.T) {
+	long.Slow(t)
 	for _, n := range []int{1, 2} {
 		t.Run(fmt.Sprint(n), func(t *testing.T) {
 			ws := worlds(t, n, Config{Capacity: 4, Options: Options{Mode: Raise, Pairs: true}})

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // rankCall is what one rank does in a test.
@@ -151,6 +152,7 @@ func TestProbationMismatch(t *testing.T) {
 }
 
 func TestProbationDeadlock(t *testing.T) {
+	long.Slow(t)
 	sum := sumIn(subgroupOf, 1, 2)
 	fromAny := func(ctx context.Context, w *World) error {
 		_, err := w.RecvAny(ctx, U8(make([]byte, 8)), 7)
@@ -217,6 +219,7 @@ func TestProbationDeadlock(t *testing.T) {
 
 // None of these joiners has made a mistake, although each keeps the others waiting for longer than a deadlock may last.
 func TestProbationIsPatient(t *testing.T) {
+	long.Slow(t)
 	const slow = 2500 * time.Millisecond
 	cfg := Config{HeartbeatLimit: 400 * time.Millisecond} // a deadlock may last 1.2 s
 	first, second := sumIn(worldsGroup, 1, 2), sumIn(subgroupOf, 1, 2)

@@ -204,6 +204,7 @@ func TestTwoLosses(t *testing.T) {
 
 // A message belongs to the epoch in which it was sent.
 func TestMessages(t *testing.T) {
+	long.Slow(t)
 	links(t, func(t *testing.T, cfg Config) {
 		cfg.Options.Mode = Raise
 		ws := worlds(t, 3, cfg)

@@ -52,6 +52,7 @@ func TestEvictionIsUnreportedUntilTheProgramIsTold(t *testing.T) {
 
 // Only an evicted process is left of a world. A joiner must not wait for it.
 func TestEvictedProcessTakesNoJoiners(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	ws, ctx := worlds(t, 2, Config{Options: Options{Timeout: 50 * time.Millisecond}}), within(t, time.Minute)
 	evictLate(ctx, t, ws, 1)

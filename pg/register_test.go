@@ -12,6 +12,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/rendezvous"
 
 	"github.com/stretchr/testify/require"
@@ -118,6 +119,7 @@ func (x *naming) works(ranks ...int) {
 // A member dies at each stage of Named: after each of its three offers, while it waits in the new group, and after each answer that it
 // gives. The members propose three different epochs: the dying member's, a later one that still has it, and one without it.
 func TestNamedDeathAtEachStage(t *testing.T) {
+	long.Slow(t)
 	links(t, func(t *testing.T, cfg Config) {
 		for _, mode := range []Mode{Continue, Raise} {
 			for _, dies := range sized([]int{1}, []int{0, 1, 3}) {
@@ -169,6 +171,7 @@ func TestNamedOvertaken(t *testing.T) {
 
 // A member that does not answer is evicted as late, and the members that wait for it are not.
 func TestNamedStopped(t *testing.T) {
+	long.Slow(t)
 	links(t, func(t *testing.T, cfg Config) {
 		for answers := range int64(2) { // with one answer, rank 0 gets into the group and waits for rank 2, which still waits for an answer
 			x := newNaming(t, cfg, 3, Raise, 0, 1, 2)
@@ -188,6 +191,7 @@ func TestNamedStopped(t *testing.T) {
 
 // Named's wait for an answer ends even if no rank can be evicted as late.
 func TestNamedUnheard(t *testing.T) {
+	long.Slow(t)
 	x := newNaming(t, Config{ArenaBytes: 32 << 20, HeartbeatLimit: 400 * time.Millisecond, Options: Options{SlotBytes: 64 << 10}}, 2, Raise, 0, 1)
 	x.opts.Timeout = 100 * time.Millisecond
 	x.left[0].Store(0)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/rendezvous"
 
 	"github.com/stretchr/testify/require"
@@ -61,6 +62,7 @@ func endProgram(args []string, out io.Writer) error {
 // Programs that exit right after their last operation do so promptly, and do not see each other as lost. Without Leave, that holds only
 // over shared memory. Over sockets, data that the last operation needs may be lost with its process.
 func TestOrdinaryEnds(t *testing.T) {
+	long.Slow(t)
 	for _, how := range []string{"leave", "close", "exit"} {
 		for _, l := range []string{"auto", "tcp"} {
 			for _, mode := range []Mode{Continue, Raise} {

@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/rendezvous"
 )
 
@@ -79,6 +80,7 @@ func slowly(to, from net.Conn) {
 // Founders finish their handshakes, however long those take. An abandoned handshake would leave half a link, whose loss would end the
 // founding.
 func TestSlowHandshake(t *testing.T) {
+	long.Slow(t)
 	mem := rendezvous.NewMem()
 	ctx := within(t, 20*time.Second)
 	ws := make([]*World, 2)
@@ -115,6 +117,7 @@ func throttled(to, from net.Conn) {
 
 // The root's timeout expires while its data fills the link, so its question to the receiver is queued for seconds.
 func TestAReceiverOnAFullLinkIsNotLate(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	mem, ctx := rendezvous.NewMem(), within(t, time.Minute)
 	ws := make([]*World, 2)

@@ -6,12 +6,14 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/internal/testing/long"
 
 	"github.com/stretchr/testify/require"
 )
 
 // Start waits for the progress lock only until the timeout or the end of the world, and has then issued nothing.
 func TestStartWaitsForProgressLock(t *testing.T) {
+	long.Slow(t)
 	ws := worlds(t, 2, Config{Options: Options{Timeout: 500 * time.Millisecond}})
 	ctx := within(t, 30*time.Second)
 	g := ws[0].Group

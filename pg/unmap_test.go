@@ -13,6 +13,7 @@ import (
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/internal/compute/blocks"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/mesh"
 )
 
@@ -91,6 +92,7 @@ func TestIdleGroupKeepsNoLostRank(t *testing.T) {
 // A lost rank's memory is unmapped even if it was still in use at the first garbage collection, and the program allocates nothing
 // afterwards.
 func TestLostRankIsUnmappedAfterLateRelease(t *testing.T) {
+	long.Slow(t)
 	defer debug.SetGCPercent(debug.SetGCPercent(-1))
 	ws := worlds(t, 2, Config{ArenaBytes: 16 << 20})
 	mapping, inUse := mappingOf(ws[0], 1), ws[0].comm.Current()

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/rendezvous"
 
 	"github.com/stretchr/testify/require"
@@ -57,6 +58,7 @@ func TestTheLargestTimeoutCounts(t *testing.T) {
 }
 
 func TestTheLargestDeadlineOfACallCounts(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	links(t, func(t *testing.T, cfg Config) {
 		ws, ctx := worlds(t, 3, cfg), within(t, time.Minute)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg/internal/p2p"
 )
 
@@ -66,6 +67,7 @@ func TestWindowOverFullLinks(t *testing.T) {
 
 // The sent part of a cancelled message takes no room in the window, even if the receiver could not be told at once.
 func TestSendGivenUpInTheMiddle(t *testing.T) {
+	long.Slow(t)
 	links(t, func(t *testing.T, cfg Config) {
 		for _, told := range []bool{true, false} {
 			t.Run(fmt.Sprint("told ", told), func(t *testing.T) {

@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/internal/base/waitfor"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg/internal/p2p"
 )
 
@@ -40,6 +41,7 @@ func stuck(t testing.TB, g *Group, rank int) (what string) {
 
 // A rank buffers unreceived messages up to Window, and the sender continues as they are received.
 func TestWindow(t *testing.T) {
+	long.Slow(t)
 	links(t, func(t *testing.T, cfg Config) {
 		cfg.Options.Timeout = 2 * time.Minute
 		ws := worlds(t, 2, cfg)
@@ -223,6 +225,7 @@ func rejoined(t testing.TB, ctx context.Context, ws []*World, r int, cfg Config)
 
 // Messages to and from a rank's old process take no room in its replacement's windows, in either direction, over several replacements.
 func TestWindowAfterRejoin(t *testing.T) {
+	long.Slow(t)
 	for _, mode := range []Mode{Continue, Raise} {
 		t.Run(mode.String(), func(t *testing.T) {
 			links(t, func(t *testing.T, cfg Config) {

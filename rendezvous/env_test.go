@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/rendezvous"
 )
 
@@ -121,6 +122,7 @@ func TestFromEnvForeignAddress(t *testing.T) {
 }
 
 func TestFromEnvSerry(t *testing.T) {
+	long.Slow(t)
 	server := serve(t)
 	founder := vars{"RANK": "1", "WORLD_SIZE": "3", "SERRY_RENDEZVOUS": server.URL(), "MASTER_ADDR": "elsewhere"}
 	s, env, err := rendezvous.FromEnv(soon(t), founder.get)

@@ -20,6 +20,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/rendezvous"
 )
 
@@ -322,6 +323,7 @@ func TestRubbishPeer(t *testing.T) {
 
 // Servers of other protocols that wait for more input or close the connection are identified within seconds.
 func TestForeignServers(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	web := httptest.NewServer(http.NotFoundHandler()) // a web server waits for the end of a line
 	defer web.Close()
@@ -364,6 +366,7 @@ func TestForeignServers(t *testing.T) {
 
 // A server that is briefly stopped when the client connects is still found.
 func TestServerThatIsSlowToGreet(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	l, err := net.Listen("tcp", "127.0.0.1:0") // the kernel accepts connections for this listener, although nothing answers them
 	require.NoError(t, err)

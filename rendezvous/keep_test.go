@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/rendezvous"
 )
 
@@ -57,6 +58,7 @@ func TestKeep(t *testing.T) {
 
 // When rank 0 has gone, another rank serves the store, and all members register with it.
 func TestKeepServes(t *testing.T) {
+	long.Slow(t)
 	server := serve(t)
 	v, ends := torchrun(server.Addr()).with("WORLD_SIZE", "4"), map[int]func(){}
 	for rank := 1; rank < 4; rank++ {
@@ -81,6 +83,7 @@ func TestKeepServes(t *testing.T) {
 
 // A client logs a warning while it waits for a missing server.
 func TestWithLog(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	var out bytes.Buffer
 	ctx, cancel := context.WithTimeout(t.Context(), 7*time.Second)

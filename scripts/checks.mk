@@ -188,6 +188,10 @@ slowest = ./pg ./cmd/serry/internal/chaos ./cmd/serry/internal/proof ./witness/e
 check-test:
 	$(call gotest,50m,-timeout 20m -vet off -exec 'env -u GOGC -u GOMEMLIMIT',$(filter $(dirs),$(slowest)) $(PKG))
 
+# What a new contributor runs first.
+check-short:
+	$(step) 30m scripts/unprivileged.sh go test -short -vet off -p $(P) $(PKG)
+
 check-long:
 	$(call gotest,120m,-timeout 60m -tags long -count 1,$(PKG))
 

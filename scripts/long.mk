@@ -7,7 +7,8 @@ go_units = $(addprefix $(1):,$(filter $(call having,^func (Test|Fuzz|Example)),$
 
 # Only what has long tests is a unit. make test and make race run the rest.
 long_mark = mark\.long|\blong[(]|(@|=|= )long\b
-with_long_tests = $(call having,testing/long")
+with_long_tests = $(call having,long\.(Only|Enabled))
+with_more_races = $(with_long_tests) $(call having,testing\.Short)
 
 # The engines come first, because they change most often.
 long-units:
@@ -18,7 +19,7 @@ long-units:
 	$(call units,$(foreach dir,bindings/python bindings/deep_ep bindings/streams,$(call python_units,$(dir))),python,shared)
 	$(call units,$(call go_units,long,$(with_long_tests)),python,shared)
 	$(call units,$(call go_units,tags-long,$(call tagged,faultpoint) $(call tagged,noasm)),python,shared)
-	$(call units,$(call go_units,race-long,$(filter $(with_long_tests),$(concurrent))),python,shared)
+	$(call units,$(call go_units,race-long,$(filter $(with_more_races),$(concurrent))),python,shared)
 	$(call units,race brief-fuzz cross wheels rdma devices torches,python,alone)
 
 check-brief-fuzz:

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/master"
@@ -142,6 +143,7 @@ func TestUpsertsBesideAStoppingMasterAreSaved(t *testing.T) {
 }
 
 func TestDrainMovesSmallObjectsInBatches(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	p := newPool(t, master.Config{})
 	old, keys := p.withDisks("old", mib, 0), names("small", 3000)

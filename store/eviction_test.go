@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/master"
@@ -157,6 +158,7 @@ func TestQuotas(t *testing.T) {
 }
 
 func TestDiskTier(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	for _, onEvict := range []bool{false, true} {
 		p := newPool(t, master.Config{OffloadOnEvict: onEvict})
@@ -186,6 +188,7 @@ func TestDiskTier(t *testing.T) {
 }
 
 func TestPromotionEvictsLittleFromFragmentedMemory(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	p := newPool(t, master.Config{})
 	for range 2 {

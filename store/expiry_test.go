@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/master"
 )
@@ -17,6 +18,7 @@ import (
 // A reader that the master has given up still reaches the owner, whose memory now holds another
 // value. Without checksums, only the check of the lease keeps it from returning that.
 func TestGetFailsIfItsLeaseHasExpired(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	const size = 64 * kib
 	p := newPool(t, master.Config{ClientTTL: 2 * time.Second})

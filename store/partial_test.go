@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/master"
@@ -76,6 +77,7 @@ func TestLargePutEvictsAboutItsOwnSize(t *testing.T) {
 }
 
 func TestCopiesWaitForADiskThatPauses(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	p := newPool(t, master.Config{ClientTTL: time.Hour})
 	c := p.client(store.Config{Memory: 16 * mib})
@@ -89,6 +91,7 @@ func TestCopiesWaitForADiskThatPauses(t *testing.T) {
 }
 
 func TestSilentOwnerHoldsUpNoBatch(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	p := newPool(t, master.Config{ClientTTL: time.Hour})
 	c := p.client(store.Config{Name: "a", Memory: mib, Links: "tcp"})

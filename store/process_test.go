@@ -20,6 +20,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/master"
@@ -182,6 +183,7 @@ func awaitPool(t testing.TB, c *store.Client, what string, is func(info.Pool) bo
 }
 
 func TestKilledMasterLosesNothing(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	cfg := master.Config{Dir: t.TempDir()}
 	m := startMaster(t, cfg)
@@ -226,6 +228,7 @@ func TestMasterIsKilledRightAfterALargeBatch(t *testing.T) {
 }
 
 func TestOwnerStopsOrDiesDuringARead(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	for _, signal := range []syscall.Signal{syscall.SIGSTOP, syscall.SIGKILL} {
 		p := newPool(t, master.Config{ClientTTL: patience})
@@ -255,6 +258,7 @@ func TestOwnerStopsOrDiesDuringARead(t *testing.T) {
 }
 
 func TestStoppedOwnerReturnsWithoutWhatWasRemoved(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	p := newPool(t, master.Config{ClientTTL: 3 * time.Second})
 	c, owner := p.client(store.Config{}), startClient(t, store.Config{Master: p.cfg.Listen, Memory: mib})
@@ -311,6 +315,7 @@ func TestKilledWriterFreesItsKeyAndSpace(t *testing.T) {
 }
 
 func TestStandbyTakesOver(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	members, err := harness.StartEtcd(ctx, nil, t.TempDir(), 1)
 	if errors.Is(err, harness.ErrNoEtcd) {

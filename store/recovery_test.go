@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/master"
@@ -128,6 +129,7 @@ func TestForgottenDiskIsEmptied(t *testing.T) {
 }
 
 func TestMasterThatLostItsState(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	p := newPool(t, master.Config{})
 	cfg := store.Config{Memory: mib, DiskDir: t.TempDir(), DiskBytes: 16 * mib}

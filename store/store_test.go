@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/serry-project/serry/internal/base/race"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
@@ -24,6 +25,7 @@ import (
 )
 
 func TestValuesOfAnySize(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	p := newPool(t, master.Config{})
 	owner := p.client(store.Config{Memory: 256 * mib})

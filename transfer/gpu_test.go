@@ -12,6 +12,7 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/transfer"
 )
 
@@ -51,6 +52,7 @@ func gpuEngine(t *testing.T, n int) (*transfer.Engine, []byte) {
 }
 
 func TestGPUBetweenProcesses(t *testing.T) {
+	long.Slow(t)
 	gputest.Use(t)
 	const blocks, size = 1500, 4096
 	const n, lists = blocks * size, 20 * blocks
@@ -146,6 +148,7 @@ func TestGPUBetweenHosts(t *testing.T) {
 }
 
 func TestGPUSurvivesKills(t *testing.T) {
+	long.Slow(t)
 	gputest.Use(t)
 	const n = 4 << 20
 	e, local := gpuEngine(t, n)

@@ -10,8 +10,8 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/base/engineport"
 	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/transport/engineport"
 )
 
 const (

@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"github.com/serry-project/serry/internal/base/engineport"
+	"github.com/serry-project/serry/internal/transport/engineport"
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 

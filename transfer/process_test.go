@@ -19,6 +19,7 @@ import (
 
 	"github.com/serry-project/serry/internal/cluster/metadata"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/transfer"
 )
@@ -276,6 +277,7 @@ func TestDefaultsBetweenHostsWithEtcd(t *testing.T) {
 }
 
 func TestConnectFollowsANameThatWasTakenOver(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	server := httptest.NewServer(metadata.NewServer())
 	t.Cleanup(server.Close)

@@ -9,9 +9,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 func TestGPU(t *testing.T) {
+	long.Slow(t)
 	var env []string
 	if !gputest.Real() {
 		path, err := gputest.Path()

@@ -65,6 +65,7 @@ func TestExports(t *testing.T) {
 
 // TestExamples runs them as they are, and with what the sanitizers see of them.
 func TestExamples(t *testing.T) {
+	long.Slow(t)
 	builds := [][]string{nil, {"-fsanitize=address,undefined"}, {"-fsanitize=thread"}}
 	if !long.Enabled {
 		builds = builds[:1]
@@ -90,6 +91,7 @@ func TestArguments(t *testing.T) {
 }
 
 func TestEngine(t *testing.T) {
+	long.Slow(t)
 	server := httptest.NewServer(metadata.NewServer())
 	defer server.Close()
 	bin := program(t, "testdata/engine.c")
@@ -134,6 +136,7 @@ func TestWitness(t *testing.T) {
 }
 
 func TestRanks(t *testing.T) {
+	long.Slow(t)
 	bin := program(t, "testdata/rank.c")
 	for name, c := range map[string]struct {
 		ranks  int
@@ -157,6 +160,7 @@ func TestRanks(t *testing.T) {
 }
 
 func TestConnections(t *testing.T) {
+	long.Slow(t)
 	st, err := rendezvous.Listen(t.Context(), "127.0.0.1:0", nil)
 	require.NoError(t, err)
 	defer func() { _ = st.Close() }()
@@ -165,6 +169,7 @@ func TestConnections(t *testing.T) {
 
 // TestThreads has ranks in one process, which find each other in a store of the program's.
 func TestThreads(t *testing.T) {
+	long.Slow(t)
 	for _, flags := range [][]string{nil, {"-fsanitize=thread"}} {
 		bin := program(t, "testdata/world.c", flags...)
 		for _, name := range []string{"losses", "experts", "reroutes", "continues"} {
@@ -176,6 +181,7 @@ func TestThreads(t *testing.T) {
 // TestNoAllocation: in a million calls the Go runtime has nothing to collect. GOGC puts the first collection at 6 MB, which joining
 // does not reach, and which 8 bytes in each call would pass.
 func TestNoAllocation(t *testing.T) {
+	long.Slow(t)
 	rs := run(t, 1, []string{"GODEBUG=gctrace=1", "GOGC=150"}, program(t, "testdata/rank.c"), "loop")
 	well(t, rs)
 	_, out, begun := strings.Cut(rs[0].out, "begin\n")

@@ -2,6 +2,13 @@
 
 package main_test
 
-import "testing"
+import (
+	"testing"
 
-func TestProbation(t *testing.T) { well(t, run(t, 3, nil, program(t, "testdata/probation.c"))) }
+	"github.com/serry-project/serry/internal/testing/long"
+)
+
+func TestProbation(t *testing.T) {
+	long.Slow(t)
+	well(t, run(t, 3, nil, program(t, "testdata/probation.c")))
+}

@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 func TestExpertsExample(t *testing.T) {
@@ -15,6 +16,7 @@ func TestExpertsExample(t *testing.T) {
 }
 
 func TestReplacement(t *testing.T) {
+	long.Slow(t)
 	bin := program(t, "testdata/replaced.c")
 	for _, name := range []string{"loads", "original"} {
 		t.Run(name, func(t *testing.T) { well(t, run(t, 3, nil, bin, name)) })

@@ -15,6 +15,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -162,6 +163,7 @@ func TestLauncherIsKilled(t *testing.T) {
 
 // TestAllRanksDie: they found the world anew, whether they die at once or while the first one comes back.
 func TestAllRanksDie(t *testing.T) {
+	long.Slow(t)
 	for _, first := range []bool{false, true} {
 		t.Run(fmt.Sprintf("first=%v", first), func(t *testing.T) {
 			w := newWorld(t)
@@ -186,6 +188,7 @@ func TestAllRanksDie(t *testing.T) {
 // TestNodeZeroDies: with the rendezvous away the launcher of another host replaces a rank, and when the same command is run
 // again its ranks enter at once, without a restart.
 func TestNodeZeroDies(t *testing.T) {
+	long.Slow(t)
 	w, addr := newWorld(t), freePort(t)
 	node := func(n int) (*exec.Cmd, *output) {
 		return process(t, args(fmt.Sprintf("run -n 2 --nnodes 3 --node-rank %d --rdzv %s --max-restarts %d", n, addr, min(n, 1)), ranks(t, "steps="+w.dir)))

@@ -13,10 +13,12 @@ import (
 
 	"github.com/serry-project/serry/cmd/serry/internal/doctor/checks"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/transfer"
 )
 
 func TestDoctor(t *testing.T) {
+	long.Slow(t)
 	t.Setenv("SERRY_SOCKET_IFNAME", "127.0.0.1")
 	t.Setenv("SERRY_RDMA_DEVICES", "none")
 	require.Regexp(t, `(?m)^ok +shared memory `, printed(t, 0, "doctor"))
@@ -38,6 +40,7 @@ func TestDoctor(t *testing.T) {
 }
 
 func TestDoctorLeavesOtherEnginesAlone(t *testing.T) {
+	long.Slow(t)
 	t.Setenv("SERRY_SOCKET_IFNAME", "127.0.0.1")
 	e, err := transfer.Open(t.Context(), transfer.Config{})
 	require.NoError(t, err)

@@ -23,6 +23,7 @@ import (
 	"github.com/serry-project/serry/internal/proxy/discover"
 	"github.com/serry-project/serry/internal/proxy/mockengine"
 	"github.com/serry-project/serry/internal/proxy/policy"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 func TestProxyTakesMooncakesFlags(t *testing.T) {
@@ -141,6 +142,7 @@ func TestSimReplay(t *testing.T) {
 }
 
 func TestBenchProxy(t *testing.T) {
+	long.Slow(t)
 	cmd, out := process(t, args("bench proxy --parts replay,http,replicas --requests 100 --streams 4 --rounds 1 --turn 64ms --router missing"))
 	require.Zero(t, exitCodeOf(t, cmd, out), out)
 	require.Regexp(t, `(?s)replay: 1000 requests.*later tokens: serry proxy.*skipped --router missing.*serry proxy: \d+ requests per second.*two proxies: a hit rate of [1-9]`, out.String())

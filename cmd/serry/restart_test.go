@@ -144,6 +144,7 @@ func TestReplacementNamesUnreachableRank(t *testing.T) {
 
 // The replacement of rank 1 may only join, and finds that rank 0 has gone too. That is not its second failure.
 func TestJoiningAnEndingWorldIsFree(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	w := newWorld(t)
 	launcher, out := process(t, args("run -n 2 --max-restarts 1 --run-id job --rdzv", serveStore(t), ranks(t, "pid@1", "set=TEST_NO_BOUNDARY=1", "steps="+w.dir)))

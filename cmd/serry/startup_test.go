@@ -12,6 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/rendezvous"
 )
 
@@ -34,6 +35,7 @@ func serveStore(t *testing.T) string {
 
 // A rank that fails for good before it joins ends the run: the others could only wait for their timeout.
 func TestRankFailsBeforeJoining(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	cmd, out := process(t, args("run -n 2", ranks(t, "exit=5@1", "world=go")))
 	require.Equal(t, 5, exitCodeOf(t, cmd, out), out)
@@ -62,6 +64,7 @@ func TestStatusOfLauncher(t *testing.T) {
 // Each round of torchrun starts a new world, although the agents' restart counts differ, the store stays, the size changes, and
 // a member of the round before neither answers nor dies.
 func TestTorchrunRounds(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	job := "TORCHELASTIC_RUN_ID=job SERRY_RENDEZVOUS=" + serveStore(t)
 	for _, counts := range [][]int{{0, 0}, {0, 1}, {1, 1, 0}} {

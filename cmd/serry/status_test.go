@@ -19,6 +19,7 @@ import (
 
 	"github.com/serry-project/serry/internal/observe/status"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -138,6 +139,7 @@ func waiting(t *testing.T, pid, who int, ranks ...int) {
 // TestStatusStopped: a living world has nobody stuck; one who is stopped is the culprit, by name and pid; and the error that
 // the deadline brings has the same sentence.
 func TestStatusStopped(t *testing.T) {
+	long.Slow(t)
 	_, out, pid := stuckWorld(t, "world=go/4s")
 	text, w := asked(t, 0, strconv.Itoa(pid[1]))
 	require.Contains(t, text, "no rank is stuck")

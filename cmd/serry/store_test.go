@@ -20,6 +20,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // testPool runs serry master and serry store against it.
@@ -76,6 +78,7 @@ func httpStatus(t *testing.T, method, url, token string) int {
 }
 
 func TestStoreCommands(t *testing.T) {
+	long.Slow(t)
 	p, dir := &testPool{t: t}, t.TempDir()
 	token := filepath.Join(dir, "token")
 	require.NoError(t, os.WriteFile(token, []byte("\ufeffsesame\r\n"), 0o600))
@@ -150,6 +153,7 @@ func TestStoreKeepsObjectsThroughRestarts(t *testing.T) {
 }
 
 func TestStoreSavesToSeveralDisksAfterTheMaster(t *testing.T) {
+	long.Slow(t)
 	p, listen := &testPool{t: t}, freePort(t)
 	masterFlags, disks := "--offload-on-evict --dir "+t.TempDir(), " --disk "+t.TempDir()+" --disk-size 1MiB --disk "+t.TempDir()+" --disk-size 2MiB"
 	p.startMaster(masterFlags, "--listen", listen)

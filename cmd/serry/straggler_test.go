@@ -22,6 +22,7 @@ import (
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/observe/status"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -152,6 +153,7 @@ func requireStraggler(t *testing.T, job string, rank *harness.Proc) {
 }
 
 func TestStatusNamesAStraggler(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	jobs := map[string][]*harness.Proc{}
 	for _, job := range []string{"sums", "callbacks", "chain", "experts", "balanced"} {

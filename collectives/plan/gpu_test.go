@@ -6,11 +6,13 @@ import (
 
 	"github.com/serry-project/serry/internal/base/ops"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
+	"github.com/serry-project/serry/internal/testing/long"
 
 	"github.com/stretchr/testify/require"
 )
 
 func TestGPUPlansNeedOnlyWhatAGPUCanDo(t *testing.T) {
+	long.Slow(t)
 	costs := Costs{Hop: 100, Switch: 2000, Copy: 0.1, Reduce: 0.05, Latency: 10_000, Message: 5000, Byte: 0.4}
 	for _, n := range []int{1, 2, 8, 256, 257, 1024} {
 		members := make([]Member, n)

@@ -12,6 +12,7 @@ import (
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/base/ops"
 	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/testing/long"
 
 	"github.com/stretchr/testify/require"
 )
@@ -172,6 +173,7 @@ func evaluate(t *testing.T, p *Planner, id ID, op ops.Op, root int) []map[int]st
 // This checks the schedules for many sets of members and hosts. Every message is received and fits in a frame, every block reaches its
 // place in the output, and every sum has exactly the fixed order.
 func TestSchedules(t *testing.T) {
+	long.Slow(t)
 	for size := 2; size <= 40; size++ {
 		r := rand.New(rand.NewPCG(uint64(size), 0))
 		ms := members(size, 1+r.IntN(size/2), lan)

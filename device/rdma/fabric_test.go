@@ -9,9 +9,11 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/rdma"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 func TestLibfabric(t *testing.T) {
+	long.Slow(t)
 	s := rdma.Discover(rdma.Config{Provider: "tcp", Devices: "=lo"})
 	if s.Absent != nil {
 		t.Skip(s.Absent)

@@ -18,6 +18,7 @@ import (
 	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/ep/eplb"
 	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/internal/weights/verified"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
@@ -308,6 +309,7 @@ func TestMissingExpertsDoNotWaitForCopies(t *testing.T) {
 }
 
 func TestDamagedWeightsAreNotCopied(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	c := newCluster(t, 3, 2, Config{Slots: 8})
 	c.storageDown.Store(true)
@@ -326,6 +328,7 @@ func TestDamagedWeightsAreNotCopied(t *testing.T) {
 }
 
 func TestChangedWeightsInStorageAreNotLoaded(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	c := newCluster(t, 3, 2, Config{Slots: 8})
 	c.storageChanged.Store(true)

@@ -9,6 +9,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/serry-project/serry/ep"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
 )
@@ -54,6 +55,7 @@ func syncsAtItsStart(ctx context.Context, w *pg.World, going func(admitted, acti
 
 // The replacement's first Sync happens to match the others'. Its second deadlocks with their dispatch.
 func TestOpeningSyncCostsOnlyTheReplacement(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()

@@ -15,6 +15,7 @@ import (
 
 	"github.com/serry-project/serry/internal/proxy/liveness"
 	"github.com/serry-project/serry/internal/proxy/policy"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 func inTurns(c *Config) { c.Policy.Routing = policy.RoundRobin }
@@ -62,6 +63,7 @@ func TestAttemptsThatDidNoWorkCostNoRetry(t *testing.T) {
 }
 
 func TestCrashingRequestSparesTheLastInstance(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	r := startVLLM(t, 3, func(c *Config) { c.StallTimeout = shortStall }, withPlugin)
 	for _, s := range r.engines {

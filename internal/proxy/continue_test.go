@@ -15,6 +15,7 @@ import (
 	"github.com/tidwall/gjson"
 
 	"github.com/serry-project/serry/internal/proxy/policy"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 func cut(w http.ResponseWriter, r *http.Request, _ *mockVLLM) { crash(w, r) }
@@ -188,6 +189,7 @@ func TestHealthyStreamIsTheInstancesOwn(t *testing.T) {
 }
 
 func TestStreamOutlastsItsRetries(t *testing.T) {
+	long.Slow(t)
 	for _, c := range []struct {
 		more    string
 		reasons bool
@@ -222,6 +224,7 @@ func TestStreamWaitsForAnInstance(t *testing.T) {
 }
 
 func TestWaitForAnInstanceHasADeadline(t *testing.T) {
+	long.Slow(t)
 	r := startVLLM(t, 1, func(c *Config) { c.StallTimeout = patience / 30 }, nil)
 	path, body := streamRequest(false, "")
 	rest := r.begin(path, body, 3, func(_ http.ResponseWriter, _ *http.Request, m *mockVLLM) { m.sick.Store(true) })

@@ -18,6 +18,7 @@ import (
 
 	"github.com/serry-project/serry/internal/proxy/liveness"
 	"github.com/serry-project/serry/internal/proxy/policy"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 const eventStream = "text/event-stream"
@@ -167,6 +168,7 @@ func TestStalls(t *testing.T) {
 }
 
 func TestBrokenStreamsEndWithAnError(t *testing.T) {
+	long.Slow(t)
 	const first = "data: {\"a\":1}\r\n\r\n"
 	for rest, code := range map[string]string{
 		"": "invalid_response", "data: {\"a\n\n": "invalid_response", "<html>\n": "invalid_response", "crash": "connection_failed",

@@ -17,6 +17,7 @@ import (
 	"github.com/serry-project/serry/internal/proxy/failover"
 	"github.com/serry-project/serry/internal/proxy/policy"
 	"github.com/serry-project/serry/internal/proxy/resume"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // The simulation in package failover checks the decisions. These tests check that the I/O feeds and obeys them.
@@ -47,6 +48,7 @@ func TestInstanceThatClosesItsPortFinishesItsStreams(t *testing.T) {
 }
 
 func TestPauseOutlastsTheStallTimeout(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	r := startFleet(t, 1, func(c *Config) { c.StallTimeout = 3 * time.Second })
 	only, s := r.steppers[0], r.stream(10, "")
@@ -66,6 +68,7 @@ func TestPauseOutlastsTheStallTimeout(t *testing.T) {
 }
 
 func TestContinuationKeepsItsPlace(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	r := startFleet(t, 2, func(c *Config) { c.StallTimeout = 3 * time.Second })
 	s, survivor := r.stream(10, ""), r.steppers[1]
@@ -147,6 +150,7 @@ func TestGroupDiesOnce(t *testing.T) {
 
 // The target samples other tokens each time, and queues the first switch.
 func TestMoveNeverSplicesTwoSamplings(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	r := startFleet(t, 2, func(c *Config) { c.AnyWeights = true })
 	old, target, s := r.steppers[0], r.steppers[1], r.stream(20, "")

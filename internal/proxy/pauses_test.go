@@ -13,6 +13,7 @@ import (
 
 	"github.com/serry-project/serry/internal/proxy/discover"
 	"github.com/serry-project/serry/internal/proxy/recovery"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 const faultedBody = `{"error":{"message":"The engine has faulted and cannot accept new requests.","code":503}}`
@@ -125,6 +126,7 @@ func obeying(r *vllmRig, rankOf func(i int) int) func(i int) []string {
 }
 
 func TestOnlyTheFaultedGroupIsRecovered(t *testing.T) {
+	long.Slow(t)
 	rankOf := func(i int) int { return i % 3 }
 	r := startTolerant(t, 6, func(c *Config) {
 		c.Recover, c.RecoveryTimeout = true, time.Hour

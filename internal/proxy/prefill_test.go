@@ -14,6 +14,7 @@ import (
 	"github.com/tidwall/gjson"
 
 	"github.com/serry-project/serry/internal/proxy/policy"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // later sends a request in the background. The result waits for its status.
@@ -184,6 +185,7 @@ func TestBusyEngineKeepsItsRequestsAndIndex(t *testing.T) {
 
 // A decoder that does not stream has no stall timeout of its own.
 func TestEngineThatStaysSilentIsDead(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	r := start(t, func(c *Config) { c.ProbeTimeout, c.StallTimeout = 50*time.Millisecond, 2*time.Second }, policy.Plain)
 	e := r.engines[0]

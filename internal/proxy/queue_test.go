@@ -15,6 +15,7 @@ import (
 	"github.com/serry-project/serry/internal/proxy/discover"
 	"github.com/serry-project/serry/internal/proxy/policy"
 	"github.com/serry-project/serry/internal/proxy/resume"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // shortStall is long enough for a busy machine to deliver a heartbeat or a health check within it.
@@ -54,6 +55,7 @@ func requireChat(t *testing.T, got reply) {
 }
 
 func TestAnswerMayTakeLongToBegin(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	const limit = time.Second
 	r := start(t, func(c *Config) { c.ClientTimeout = limit }, policy.Plain)
@@ -71,6 +73,7 @@ func TestAnswerMayTakeLongToBegin(t *testing.T) {
 }
 
 func TestHeartbeatsExcuseAQueue(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	r, router := startRouter(t, func(c *Config) { impatient(c); c.KeepAlive = shortStall / 4 })
 	router.fail(router.waiting(inQueue))
@@ -82,6 +85,7 @@ func TestHeartbeatsExcuseAQueue(t *testing.T) {
 }
 
 func TestHeartbeatsPassAnInnerProxy(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	inner := startVLLM(t, 1, func(c *Config) { c.Inner, c.KeepAlive = true, time.Millisecond }, withPlugin)
 	inner.engines[0].fail(inner.engines[0].waiting(inQueue))
@@ -118,6 +122,7 @@ func TestReportedProgressExcusesAQueue(t *testing.T) {
 
 // The plugin reports a hang, and a wait for KV blocks, as a time that grows.
 func TestHeartbeatsDoNotExcuseAHang(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	r := startVLLM(t, 1, impatient, withPlugin)
 	s := r.engines[0]
@@ -128,6 +133,7 @@ func TestHeartbeatsDoNotExcuseAHang(t *testing.T) {
 }
 
 func TestLostHostBehindARouter(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	r, router := startRouter(t, func(c *Config) { c.ProbeTimeout = 300 * time.Millisecond })
 	rest := r.begin(chatPath, twoChoices, 5, func(w http.ResponseWriter, request *http.Request, _ *mockVLLM) {
@@ -150,6 +156,7 @@ func TestOnlyAHeartbeatPromisesMore(t *testing.T) {
 }
 
 func TestRoutersReadTimeoutIsNoCrash(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	r, router := startRouter(t, func(c *Config) { c.MaxCrashes = 1 })
 	router.failTimes(1, router.waiting(func(_ io.Writer, waited time.Duration) bool {

@@ -24,6 +24,7 @@ import (
 	"github.com/serry-project/serry/internal/proxy/discover"
 	"github.com/serry-project/serry/internal/proxy/policy"
 	"github.com/serry-project/serry/internal/proxy/resume"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // stepper answers the requests of an instance with the plugin. It never waits for its reader. Token i of its model has the text
@@ -162,6 +163,7 @@ func (r *fleetRig) kill(s *stepper) {
 }
 
 func TestStreamWaitsForABusySurvivor(t *testing.T) {
+	long.Slow(t)
 	r := startFleet(t, 2, func(c *Config) { c.KeepAlive = 10 * time.Millisecond })
 	s, survivor := r.stream(10, ""), r.steppers[1]
 	survivor.busy.Store(true)
@@ -413,6 +415,7 @@ func TestHungInstanceIsTakenOutUntilAProbeSucceeds(t *testing.T) {
 
 // Whatever happens to a mixed fleet, each stream is whole while one instance with its weights is left.
 func TestLongStreamsInARestlessFleet(t *testing.T) {
+	long.Slow(t)
 	const tokens = 2000
 	r := startFleet(t, 5, func(c *Config) { c.MaxCrashes = 0 })
 	var streams []*reader

@@ -16,8 +16,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/base/engineport"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/transport/engineport"
 	"github.com/serry-project/serry/internal/weights/rollout"
 	"github.com/serry-project/serry/transfer"
 )

@@ -22,7 +22,7 @@ import (
 
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/base/codec"
-	"github.com/serry-project/serry/internal/base/engineport"
+	"github.com/serry-project/serry/internal/transport/engineport"
 	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/internal/weights/rollout"
 	"github.com/serry-project/serry/internal/weights/verified"

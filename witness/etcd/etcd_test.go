@@ -27,6 +27,7 @@ import (
 
 	"github.com/serry-project/serry/internal/cluster/etcdclient"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/witness"
 	"github.com/serry-project/serry/witness/witnesstest"
 )
@@ -73,6 +74,7 @@ func TestEtcd(t *testing.T) {
 }
 
 func TestThreeMembers(t *testing.T) {
+	long.Slow(t)
 	members := start(t, 3)
 	url := harness.EtcdURL(members)
 	witnesstest.Run(t, func(t *testing.T, world string) witness.Witness { return open(t, url, world) })
@@ -102,6 +104,7 @@ func TestThreeMembers(t *testing.T) {
 }
 
 func TestKeyAndLease(t *testing.T) {
+	long.Slow(t)
 	members := start(t, 1)
 	url := harness.EtcdURL(members) + "/jobs/blue?ttl=5s"
 	w := open(t, url, "w1")
@@ -157,6 +160,7 @@ func TestKeyAndLease(t *testing.T) {
 }
 
 func TestRestart(t *testing.T) { // of the etcd: what it has answered is still there
+	long.Slow(t)
 	ctx, dir := within(t, time.Minute), t.TempDir()
 	members, err := harness.StartEtcd(ctx, nil, dir, 1)
 	if errors.Is(err, harness.ErrNoEtcd) {
@@ -250,6 +254,7 @@ func certificates(t *testing.T) (ca, cert, key string) {
 }
 
 func TestTLS(t *testing.T) {
+	long.Slow(t)
 	ca, cert, key := certificates(t)
 	members := start(t, 1, "--cert-file", cert, "--key-file", key, "--client-cert-auth", "--trusted-ca-file", ca)
 	url := "etcds://" + members[0].Addr + "?cacert=" + ca
@@ -329,6 +334,7 @@ func TestClose(t *testing.T) { // ends what is under way, and what comes later
 }
 
 func TestKeepSaysWhatIsWrong(t *testing.T) { // before the witness is needed
+	long.Slow(t)
 	members := start(t, 1)
 	o, err := Parse(harness.EtcdURL(members) + "?ttl=4s")
 	require.NoError(t, err)

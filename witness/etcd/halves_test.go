@@ -12,6 +12,7 @@ import (
 
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // half runs the machine of one of two ranks, on hosts of their own, that have lost each other, until it has a view without
@@ -82,6 +83,7 @@ func half(ctx context.Context, w *Etcd, slot int, limit time.Duration) (on bool,
 
 // TestHalves lets both halves of many worlds ask at once: one of them goes on, and one only.
 func TestHalves(t *testing.T) {
+	long.Slow(t)
 	url := harness.EtcdURL(start(t, 1))
 	ctx := within(t, 5*time.Minute)
 	won := map[int]int{}

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/serry-project/serry/internal/base/engineport"
+	"github.com/serry-project/serry/internal/transport/engineport"
 	"github.com/serry-project/serry/transfer"
 )
 

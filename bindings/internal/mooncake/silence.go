@@ -8,7 +8,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/base/bug"
-	"github.com/serry-project/serry/internal/base/engineport"
+	"github.com/serry-project/serry/internal/transport/engineport"
 	"github.com/serry-project/serry/internal/transport/rma"
 )
 

@@ -9,10 +9,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/internal/cluster/launch"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // Rank 1 is out of its world whenever it runs. It is replaced only while it has a restart left.
 func TestHungRankIsReplacedWhileRestartsAreLeft(t *testing.T) {
+	long.Slow(t)
 	cfg, out := config(t, 2, "print=up", "hang")
 	cfg.MaxRestarts, cfg.Grace = 1, time.Millisecond
 	offered := make(chan int, 100)

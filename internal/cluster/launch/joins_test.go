@@ -9,6 +9,7 @@ import (
 
 	"github.com/serry-project/serry/internal/cluster/launch"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/rendezvous"
 )
 
@@ -30,6 +31,7 @@ func TestFreeRestarts(t *testing.T) {
 
 // A join that outlives its rendezvous is ended and repeated for free. A member is left alone.
 func TestRendezvousIsReplaced(t *testing.T) {
+	long.Slow(t)
 	addr := "127.0.0.1:" + harness.FreePort(t)
 	server, err := rendezvous.Listen(t.Context(), addr, nil)
 	require.NoError(t, err)
@@ -74,6 +76,7 @@ func TestEndedNodeComesBack(t *testing.T) {
 
 // Node 0 comes back, with a new rendezvous and another command. Nodes may differ from each other.
 func TestAnotherCommand(t *testing.T) {
+	long.Slow(t)
 	rdzv := "127.0.0.1:" + harness.FreePort(t)
 	cfg, _ := node(t, 0, rdzv, "", "hang", "token=first-secret")
 	zero, err := launch.New(t.Context(), cfg)
@@ -94,6 +97,7 @@ func TestAnotherCommand(t *testing.T) {
 
 // Rank 1 is killed. Rank 0 finishes while its replacement waits, and rank 2 works on.
 func TestLateReplacement(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	for _, rejoins := range []bool{true, false} {
 		cfg, out := config(t, 3, "report=joined", "catch=@0", "exit=0@0", "print=up", "hang")

@@ -25,6 +25,7 @@ import (
 
 	"github.com/serry-project/serry/internal/cluster/joinreport"
 	"github.com/serry-project/serry/internal/cluster/launch"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/rendezvous"
 )
 
@@ -254,6 +255,7 @@ func TestRestart(t *testing.T) {
 
 // How a rank comes back depends on who is there: members of its host, nobody, or one without whom no group can be founded.
 func TestComeback(t *testing.T) {
+	long.Slow(t)
 	for name, c := range map[string]struct {
 		invites []string
 		do      string // of rank 0

@@ -9,6 +9,7 @@ import (
 
 	"github.com/serry-project/serry/internal/cluster/launch"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // together starts a node of a job whose ranks restart together. Its rank prints the count of restarts, and then does what args say.
@@ -47,6 +48,7 @@ func TestRestartAll(t *testing.T) {
 
 // The launcher of either node is replaced. Node 0 takes the rendezvous with it.
 func TestRestartAllAfterNodeIsReplaced(t *testing.T) {
+	long.Slow(t)
 	for lost := range 2 {
 		rdzv := "127.0.0.1:" + harness.FreePort(t)
 		var outs [2]*buffer

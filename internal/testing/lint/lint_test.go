@@ -18,6 +18,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 const maxLines = 600
@@ -61,6 +63,7 @@ var rules = map[string]rule{
 }
 
 func TestRules(t *testing.T) {
+	long.Slow(t)
 	tr := mustTree(t)
 	for name, r := range rules {
 		t.Run(name, func(t *testing.T) {
@@ -364,6 +367,7 @@ func trackedFiles(t *testing.T, fn func(name, mode string)) {
 }
 
 func TestNoLeaks(t *testing.T) {
+	long.Slow(t)
 	trackedFiles(t, func(name, _ string) {
 		info, err := os.Lstat(filepath.Join(root, name))
 		if err != nil || !info.Mode().IsRegular() || info.Size() > 4<<20 || path.Base(name) == "go.sum" {
@@ -383,7 +387,8 @@ const maxBytes = 64 << 10
 
 var (
 	large = map[string]int64{"examples/moe/weights/model.safetensors": 8 << 20, "internal/compute/gpu/kernels/kernels.ptx": 256 << 10,
-		"internal/compute/gpu/kernels/lanes.ptx": 256 << 10}
+		"internal/compute/gpu/kernels/lanes.ptx": 256 << 10,
+		"THIRD_PARTY_LICENSES":                   256 << 10, "bindings/python/THIRD_PARTY_LICENSES": 256 << 10}
 	data = []string{"examples/moe/weights/reference.safetensors"}
 )
 

@@ -146,6 +146,7 @@ func TestForeignConnections(t *testing.T) {
 
 	running := make(chan struct{})
 	b.e.HandleForeign(func(c net.Conn) {
+		_, _ = c.Read(make([]byte, 1)) // a close with unread bytes would be a reset
 		close(running)
 		_, _ = io.Copy(io.Discard, c)
 	})

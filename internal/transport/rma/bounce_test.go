@@ -13,6 +13,7 @@ import (
 	"github.com/serry-project/serry/device/rdma/rdmatest"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // newFarGPUs returns two hosts whose ports are too far from all GPUs, and checks at the end that none was given GPU memory.
@@ -48,6 +49,7 @@ func TestFarGPUsAreStagedThroughTheHost(t *testing.T) {
 }
 
 func TestConformanceThroughBounceBuffers(t *testing.T) {
+	long.Slow(t)
 	gputest.Simulated(t)
 	devicetest.RunQueues(t, func(t *testing.T) devicetest.Target {
 		m := newGPUMemory(t)

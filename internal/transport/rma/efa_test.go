@@ -14,6 +14,7 @@ import (
 	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/device/rdma/rdmatest"
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/internal/transport/rails"
 )
 
@@ -30,6 +31,7 @@ func newOneRail(t *testing.T, fabric rdma.Fabric, o railOptions) *cluster {
 }
 
 func TestConformanceOnSimulatedEFA(t *testing.T) {
+	long.Slow(t)
 	devicetest.RunQueues(t, func(t *testing.T) devicetest.Target {
 		c := newOneRail(t, rdma.EFA, railOptions{forced: true})
 		c.here[0].Set(rdmatest.State{Rate: 2e9})

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 func TestWriteGate(t *testing.T) {
@@ -102,6 +103,7 @@ func TestPausedTargetDiscardsACancelledWrite(t *testing.T) {
 
 // The network holds a write back, and the target never learns of a reset.
 func TestHeldWriteExpires(t *testing.T) {
+	long.Slow(t)
 	for name, c := range map[string]struct {
 		expiry, held time.Duration
 		repeated     bool

@@ -22,6 +22,7 @@ import (
 
 // Each case is a transport, the initiator's memory and the target's.
 func TestGPUConformance(t *testing.T) {
+	long.Slow(t)
 	names := []string{"cma tensor tensor", "shm tensor shared", "tcp tensor tensor", "rdma tensor tensor"}
 	if long.Enabled || gputest.Real() {
 		names = append(names, "cma tensor shared", "cma tensor host", "cma host tensor", "tls tensor tensor", "local tensor tensor", "pinned tensor tensor")

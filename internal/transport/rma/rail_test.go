@@ -15,6 +15,7 @@ import (
 	"github.com/serry-project/serry/device/rdma/rdmatest"
 	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/internal/transport/rails"
 	"github.com/serry-project/serry/internal/transport/region"
 )
@@ -44,6 +45,7 @@ func (p *railPair) conformance(pinned bool) devicetest.Target {
 }
 
 func TestConformanceOnSimulatedRails(t *testing.T) {
+	long.Slow(t)
 	for name, pinned := range map[string]bool{"staged": false, "pinned": true} {
 		t.Run(name, func(t *testing.T) {
 			devicetest.RunQueues(t, func(t *testing.T) devicetest.Target {
@@ -89,6 +91,7 @@ func TestRailFailsOverAndHeals(t *testing.T) {
 }
 
 func TestControlConnectionFailsOver(t *testing.T) {
+	long.Slow(t)
 	var first *proxy
 	c := newCluster(t, railOptions{route: func(x *target) Route {
 		var path Path

@@ -11,6 +11,7 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/device/rdma/rdmatest"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // inMemory is a route without sockets, which a virtual clock could not wait for.
@@ -37,6 +38,7 @@ func (p *railPair) blocks(n int) (requests []device.Request) {
 // TestSlicingFillsUnequalRails runs on a virtual clock, so its result does not depend on the machine. Eight rails of 400 Gb/s carry
 // one batch, and one of them drops to a quarter of its speed at some point of it. Completions take 100 µs to be noticed.
 func TestSlicingFillsUnequalRails(t *testing.T) {
+	long.Slow(t)
 	const rate, count, bytes = 50e9, 100_000, 100_000 * 64 << 10
 	for _, dropAfter := range []time.Duration{0, 4 * time.Millisecond, 12 * time.Millisecond} {
 		onVirtualClock(t, func(t *testing.T) {

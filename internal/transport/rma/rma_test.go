@@ -18,6 +18,7 @@ import (
 	"github.com/serry-project/serry/device/devicetest"
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/internal/transport/region"
 )
 
@@ -33,6 +34,7 @@ func share(t *testing.T) func(int) device.Span {
 }
 
 func TestConformance(t *testing.T) {
+	long.Slow(t)
 	for _, transport := range []string{"tcp", "tls", "cma", "shm"} {
 		t.Run(transport, func(t *testing.T) {
 			devicetest.RunQueues(t, func(t *testing.T) devicetest.Target {
@@ -126,6 +128,7 @@ func TestFailoverAndHealing(t *testing.T) {
 }
 
 func TestSlowPathGetsLessWork(t *testing.T) {
+	long.Slow(t)
 	x := newTarget(t, Options{})
 	slow, slowPath := x.proxied()
 	_, fastPath := x.proxied()

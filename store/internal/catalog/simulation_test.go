@@ -585,6 +585,7 @@ func simulate(t *testing.T, seed uint64) (refusals int) {
 }
 
 func TestSimulation(t *testing.T) {
+	long.Slow(t)
 	refusals, simulations := 0, 50
 	if long.Enabled {
 		simulations = 3000

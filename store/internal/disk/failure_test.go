@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/store/internal/protocol"
 )
 
@@ -61,6 +62,7 @@ func (w *workload) check(t *testing.T, v *Volume) {
 
 // The power fails before every write and sync. In the second half of the seeds, some of those also return errors.
 func TestCrashAtEveryPoint(t *testing.T) {
+	long.Slow(t)
 	crashes := 0
 	for seed := range uint64(8) {
 		dir, w := newMemoryDirectory(), newWorkload(seed)
@@ -101,6 +103,7 @@ func damageable(t *testing.T) (*memoryDirectory, *Volume, []uint64) {
 }
 
 func TestDamagedSector(t *testing.T) {
+	long.Slow(t)
 	original, before, stored := damageable(t)
 	damages := map[string]func(f *memoryFile, at int){
 		"zeros":      func(f *memoryFile, at int) { clear(f.content[at : at+slotBytes]) },

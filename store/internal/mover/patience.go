@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/base/bug"
-	"github.com/serry-project/serry/internal/base/engineport"
+	"github.com/serry-project/serry/internal/transport/engineport"
 	"github.com/serry-project/serry/transfer"
 )
 

@@ -16,8 +16,8 @@ import (
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/base/codec"
-	"github.com/serry-project/serry/internal/base/engineport"
 	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/transport/engineport"
 	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/internal/transport/region"
 	"github.com/serry-project/serry/store/internal/protocol"

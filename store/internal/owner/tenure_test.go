@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/internal/owner"
@@ -97,6 +98,7 @@ func (p *pinnedOwner) checkSaved() {
 }
 
 func TestPinsAreSavedIfTheMasterStopsWhileMemoryMounts(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	p := newPinnedOwner(t)
 	p.stopMaster()
@@ -122,6 +124,7 @@ func (p *pinnedOwner) stallDiskMount() (resume func()) {
 }
 
 func TestPinsAreSavedIfTheMasterStopsWhileADiskMounts(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	p := newPinnedOwner(t)
 	resume := p.stallDiskMount()
@@ -131,6 +134,7 @@ func TestPinsAreSavedIfTheMasterStopsWhileADiskMounts(t *testing.T) {
 }
 
 func TestPinsThatArriveWhileADiskMountsAreInDoubt(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	p := newPinnedOwner(t)
 	resume := p.stallDiskMount()
@@ -143,6 +147,7 @@ func TestPinsThatArriveWhileADiskMountsAreInDoubt(t *testing.T) {
 
 // The master keeps no removals for such memory, so saving it could bring removed values back.
 func TestMemoryThatWasGivenUpIsNotSaved(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	p := newPinnedOwner(t)
 	p.stopMaster()

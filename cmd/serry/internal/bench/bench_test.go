@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/testing/long"
 
 	"github.com/stretchr/testify/require"
 )
@@ -113,6 +114,7 @@ func TestRankFails(t *testing.T) {
 }
 
 func TestAll(t *testing.T) {
+	long.Slow(t)
 	rs, err := All(t.Context(), options(t), 0.01)
 	require.NoError(t, err)
 	var names []string

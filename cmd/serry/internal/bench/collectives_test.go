@@ -9,9 +9,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 func TestCollectives(t *testing.T) {
+	long.Slow(t)
 	for _, c := range []struct {
 		ranks       int
 		link, dtype string
@@ -64,6 +66,7 @@ func TestRanksObeyTheEnvironment(t *testing.T) {
 }
 
 func TestSharing(t *testing.T) {
+	long.Slow(t)
 	c := SharingDefaults()
 	c.Late, c.Rounds = 50*time.Millisecond, 1
 	r, err := Sharing(t.Context(), options(t), c)

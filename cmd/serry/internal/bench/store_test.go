@@ -15,6 +15,7 @@ import (
 )
 
 func TestStore(t *testing.T) {
+	long.Slow(t)
 	if runtime.GOOS != "linux" {
 		t.Skip("the benchmark reads /proc")
 	}
@@ -64,6 +65,7 @@ func chatTrace(t *testing.T, chats, turns int) string {
 }
 
 func TestStoreReplay(t *testing.T) {
+	long.Slow(t)
 	cfg := StoreDefaults()
 	cfg.Parts, cfg.Trace, cfg.Python, cfg.Mooncake = []string{"replay"}, chatTrace(t, 48, 12), "", ""
 	cfg.Blocks = 6000

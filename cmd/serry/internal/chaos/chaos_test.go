@@ -96,6 +96,7 @@ func scale(n int) int {
 
 // TestDrawnFaults does faults of all kinds.
 func TestDrawnFaults(t *testing.T) {
+	long.Slow(t)
 	for _, x := range []struct {
 		links        string
 		hosts, ranks int
@@ -125,6 +126,7 @@ func TestScriptedLinksKeepNoDeadRank(t *testing.T) {
 
 // TestGPUFaults does the same with all buffers in GPU memory. With the build tag long, the first run has 200 kills.
 func TestGPUFaults(t *testing.T) {
+	long.Slow(t)
 	gputest.Use(t)
 	for _, x := range []struct {
 		name          string
@@ -149,6 +151,7 @@ var briefScenarios = map[string][2]int{"overlap": {4, 60}, "outage": {2, 10}, "s
 
 // TestScenarios does each once or a few times. What it takes is not asked here.
 func TestScenarios(t *testing.T) {
+	long.Slow(t)
 	few := map[string]int{"kills": 8, "kills-2g": 1, "reset": 10, "one-peer": 3, "cycles": 8, "late": 4, "cut": 1, "halves": 5}
 	for _, s := range Scenarios() {
 		if !long.Enabled && !testing.Short() && !slices.Contains(quickScenarios, s.Name) {
@@ -261,6 +264,7 @@ func TestBadNumbersAreRefused(t *testing.T) {
 
 // TestRunEndsWithItsContext, with a result, and leaves no process.
 func TestRunEndsWithItsContext(t *testing.T) {
+	long.Slow(t)
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 	defer cancel()
 	cfg := Defaults()

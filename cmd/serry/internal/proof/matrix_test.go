@@ -196,6 +196,7 @@ func matrix(t *testing.T, stages ...*stage) {
 
 // TestKilledAtEachPoint is the matrix on one host: the victim dies at a point, and the survivors agree.
 func TestKilledAtEachPoint(t *testing.T) {
+	long.Slow(t)
 	shm, tcp := oneHost(t)
 	matrix(t, shm, tcp)
 }

@@ -98,6 +98,7 @@ func variants(f func(links string, mode pg.Mode)) {
 }
 
 func TestNobodyDies(t *testing.T) {
+	long.Slow(t)
 	seed := seedOf(t)
 	variants(func(links string, mode pg.Mode) {
 		t.Run(fmt.Sprintf("%s/%v", links, mode), func(t *testing.T) {
@@ -118,6 +119,7 @@ func TestNobodyDies(t *testing.T) {
 
 // TestKilledAnyTime kills a rank from outside at varied moments.
 func TestKilledAnyTime(t *testing.T) {
+	long.Slow(t)
 	seed := seedOf(t)
 	rnd := rand.New(rand.NewPCG(seed, 1))
 	for i := range 3 {

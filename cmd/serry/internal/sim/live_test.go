@@ -6,10 +6,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/cmd/serry/internal/history"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // TestTheLastGoesOn kills all ranks of one host but one, at once or nearly: it goes on alone, and lets others in.
 func TestTheLastGoesOn(t *testing.T) {
+	long.Slow(t)
 	var r Runner
 	alone := 0
 	for seed := range uint64(150) {

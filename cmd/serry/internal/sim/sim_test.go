@@ -23,6 +23,7 @@ var (
 
 // TestSchedules runs worlds by their seeds, and wants no promise broken, and enough of everything to happen.
 func TestSchedules(t *testing.T) {
+	long.Slow(t)
 	n := 20_000
 	switch {
 	case testing.Short():
@@ -65,6 +66,7 @@ func TestFind(t *testing.T) {
 
 // TestReplay runs worlds twice: the same must happen.
 func TestReplay(t *testing.T) {
+	long.Slow(t)
 	var r Runner
 	defer r.Close()
 	for seed := range uint64(40) {
@@ -75,6 +77,7 @@ func TestReplay(t *testing.T) {
 }
 
 func TestLanes(t *testing.T) {
+	long.Slow(t)
 	var r Runner
 	defer r.Close()
 	operations := 0

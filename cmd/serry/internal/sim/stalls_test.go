@@ -24,6 +24,7 @@ func TestStallsCoverALimitedShareOfTime(t *testing.T) {
 
 // These worlds run operations of hundreds of rounds in lockstep.
 func TestLargeWorlds(t *testing.T) {
+	long.Slow(t)
 	worlds := []struct {
 		seed  uint64
 		ranks int

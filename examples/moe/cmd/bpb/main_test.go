@@ -10,6 +10,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 const weights = "--weights=../../weights/model.safetensors"
@@ -22,6 +24,7 @@ func bpb(t *testing.T, stdin string, args ...string) (stdout, stderr string, err
 }
 
 func TestReport(t *testing.T) {
+	long.Slow(t)
 	out, _, err := bpb(t, "", weights, "--bytes=2500", "--json")
 	require.NoError(t, err)
 	var r report

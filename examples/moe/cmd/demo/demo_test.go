@@ -68,6 +68,7 @@ func readReport(t *testing.T, dir string) (r report, fields map[string]any) {
 
 // Two ranks are killed and replaced, rank 0 is one of them, and no bit differs.
 func TestDemo(t *testing.T) {
+	long.Slow(t)
 	for _, links := range []string{"auto", "tcp"} {
 		if (testing.Short() || !long.Enabled) && links == "tcp" {
 			continue

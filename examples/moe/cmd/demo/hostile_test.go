@@ -178,6 +178,7 @@ func (d *demoProc) end(code int, results bool) {
 
 // SIGINT and SIGTERM, at any moment: no process and no file is left.
 func TestInterrupt(t *testing.T) {
+	long.Slow(t)
 	for _, when := range []string{"model:", "4 processes", "epoch 1", "kill -9", "started again"} {
 		for code, sig := range map[int]syscall.Signal{130: syscall.SIGINT, 143: syscall.SIGTERM} {
 			if (testing.Short() || !long.Enabled) && (when != "epoch 1" || code != 130) || code == 143 && when != "kill -9" {
@@ -238,6 +239,7 @@ func TestWorkerThatStandsForAWhile(t *testing.T) {
 
 // Who is killed by somebody else is replaced too, whenever that is, and no bit differs.
 func TestKilledBySomebodyElse(t *testing.T) {
+	long.Slow(t)
 	for _, when := range []string{"4 processes", "epoch 1", "rank 2 serves again", "rank 0 serves again"} {
 		if (testing.Short() || !long.Enabled) && when != "epoch 1" {
 			continue

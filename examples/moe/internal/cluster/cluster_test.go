@@ -21,6 +21,7 @@ import (
 	"github.com/serry-project/serry/examples/moe/internal/sched"
 	"github.com/serry-project/serry/examples/moe/internal/source"
 	"github.com/serry-project/serry/internal/model/tokenizer/tokenizertest"
+	"github.com/serry-project/serry/internal/testing/long"
 
 	"github.com/stretchr/testify/require"
 )
@@ -348,6 +349,7 @@ func TestReplacementGetsNewRequestsOnly(t *testing.T) {
 }
 
 func TestStreamsWaitWhileAnExpertHasNoReplica(t *testing.T) {
+	long.Slow(t)
 	cfg := tinyConfig(t)
 	cfg.Slots = 5 // of 8 experts
 	f := start(t, cfg)
@@ -389,6 +391,7 @@ func TestStreamsFailWhenNoReplacementComes(t *testing.T) {
 
 // Requests queue, are preempted and are taken over within the KV limit, and their tokens stay the same.
 func TestKVLimit(t *testing.T) {
+	long.Slow(t)
 	cfg := tinyConfig(t)
 	cfg.Workers, cfg.Rows, cfg.PrefillRows, cfg.KVBytes = 2, 64, 64, 640*cfg.Model.KVBytesPerToken()
 	f := start(t, cfg)

@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/examples/moe/internal/llm"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // storedTokens returns the positions in the store's blocks whose keys match a pattern.
@@ -65,6 +66,7 @@ func resumes(t *testing.T, cfg Config, prompt, maxTokens, kills int) {
 }
 
 func TestRequestsResumeWithoutAPrefill(t *testing.T) {
+	long.Slow(t)
 	for _, links := range []string{"auto", "tcp"} {
 		if testing.Short() && links == "tcp" {
 			continue

@@ -6,6 +6,7 @@ import (
 
 	"github.com/serry-project/serry/examples/moe/internal/openai"
 	"github.com/serry-project/serry/examples/moe/internal/source"
+	"github.com/serry-project/serry/internal/testing/long"
 
 	"github.com/stretchr/testify/require"
 )
@@ -77,9 +78,13 @@ func replacementFetches(t *testing.T, cfg Config) {
 	require.Empty(t, f.eventsOf("paused"))
 }
 
-func TestTwoKillsWithARepairBetween(t *testing.T) { twoKills(t, embeddedConfig(t)) }
+func TestTwoKillsWithARepairBetween(t *testing.T) {
+	long.Slow(t)
+	twoKills(t, embeddedConfig(t))
+}
 
 func TestReplacementFetchesItsExperts(t *testing.T) {
+	long.Slow(t)
 	cfg := embeddedConfig(t)
 	cfg.Links = "tcp"
 	replacementFetches(t, cfg)
@@ -87,6 +92,7 @@ func TestReplacementFetchesItsExperts(t *testing.T) {
 
 // A prompt that repeats one token loads a few experts only, so that the placement changes.
 func TestRebalancingChangesNoBit(t *testing.T) {
+	long.Slow(t)
 	cfg := tinyConfig(t)
 	cfg.RebalanceEvery = 20
 	f := start(t, cfg)

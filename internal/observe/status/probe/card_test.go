@@ -13,6 +13,7 @@ import (
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/base/slots"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 func section(b []byte) *io.SectionReader {
@@ -72,6 +73,7 @@ func (l locked) ReadAt(p []byte, off int64) (int, error) {
 }
 
 func TestCardChanges(t *testing.T) {
+	long.Slow(t)
 	var mu sync.Mutex
 	mem := make([]byte, 256<<10)
 	s := NewShow(mem, 0)

@@ -17,6 +17,7 @@ import (
 	"github.com/serry-project/serry/internal/proxy/cost"
 	"github.com/serry-project/serry/internal/proxy/policy"
 	"github.com/serry-project/serry/internal/proxy/prefix"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 const (
@@ -132,6 +133,7 @@ func TestPlotShowsTheSetting(t *testing.T) {
 }
 
 func TestBadLines(t *testing.T) {
+	long.Slow(t)
 	for line, want := range map[string]string{
 		early[:30]: "not a JSON object", "[" + early + "]": "not a JSON object", "{}": "timestamp", strings.Repeat("x", maxLine+1): "longer than",
 		strings.Replace(early, "1100", "-1", 1): "input_length", strings.Replace(early, " 5,", ` "five",`, 1): "output_length",
@@ -192,6 +194,7 @@ func TestTimesOfTwoRequests(t *testing.T) {
 }
 
 func TestStudy(t *testing.T) {
+	long.Slow(t)
 	trace, cfg := sessions(600), Defaults()
 	routings := []policy.Routing{policy.Conductor, policy.Local, policy.LeastLoad, policy.Random}
 	s, err := Examine(t.Context(), trace, cfg, routings, Parts, func(int, int) {})
