@@ -1,11 +1,14 @@
 """The benchmarks of collectives and expert parallelism."""
 
+import itertools
 from typing import Any
 
 from .benchmark import BENCH, PYTHON, Table, benchmark, duration, number, one, select, size
 
 MPIS = "openmpi", "openmpi-copy", "mpich"
 OPERATIONS = "all_reduce", "all_gather", "reduce_scatter", "broadcast", "all_to_all"
+LINKS = {"shm": "shared memory", "tcp": "TCP"}
+SIZES = 8, 256 << 10, 16 << 20
 EP = f"{BENCH} ep --mpi build/peers/mpi_ep --json -"
 
 
@@ -20,16 +23,27 @@ def ratio(case: list[Any], who: str) -> float:
     return float(one(case, who=who)["p50_us"] / min(row["p50_us"] for row in case if row["who"] in peers))
 
 
-def ratios(rows: list[Any], sizes: list[int]) -> Table:
-    """Has a row for each operation and link. A cell has the ratios of Go, C and torch."""
-    table = [["Go/C/torch", *map(size, sizes)]]
-    for link in "shm", "tcp":
-        for op in OPERATIONS:
-            table.append([f"{op}, {link}"])
-            for n in sizes:
-                case = select(rows, op=op, link=link, bytes=n)
-                found = (ratio(case, f"serry-{language}") for language in ("go", "c", "python"))
-                table[-1].append("/".join(map(number, found)))
+def times(rows: list[Any], who: str, peer: str) -> Table:
+    """Has a row for each operation and link. A cell has serry's time, and its ratio to the peer's."""
+    table = [[f"serry's time (divided by {peer}'s)", *map(size, SIZES)]]
+    for link, op in itertools.product(LINKS, OPERATIONS):
+        cases = [select(rows, op=op, link=link, bytes=n) for n in SIZES]
+        cells = [f"{duration(1e3 * one(c, who=who)['p50_us'])} ({number(ratio(c, who))})" for c in cases]
+        table.append([f"{op}, {LINKS[link]}", *cells])
+    return table
+
+
+def overview(rows: list[Any], sizes: list[int]) -> Table:
+    """Sums up all operations, links and sizes."""
+    table = [["serry's time divided by the peer's", "median", "worst", "the worst case"]]
+    callers = {"Go or C, beside MPI": ("serry-go", "serry-c"), "torch, beside gloo": ("serry-python",)}
+    for (label, teams), ranks in itertools.product(callers.items(), (2, 4)):
+        found = sorted(
+            (ratio(select(rows, ranks=ranks, op=op, link=link, bytes=n), who), f"{op} of {size(n)} over {LINKS[link]}")
+            for who, link, op, n in itertools.product(teams, LINKS, OPERATIONS, sizes)
+        )
+        (median, _), (worst, case) = found[len(found) // 2], found[-1]
+        table.append([f"{ranks} ranks, {label}", number(median), number(worst), case])
     return table
 
 
@@ -39,7 +53,14 @@ def ratios(rows: list[Any], sizes: list[int]) -> Table:
 )
 def collectives(runs: list[Any]) -> dict[str, Table]:
     rows, sizes = usual_forms(runs[0]), runs[0]["args"]["bytes"]
-    return {"main": ratios(select(rows, ranks=2), sizes), "shared": ratios(select(rows, ranks=4), sizes)}
+    two, four = select(rows, ranks=2), select(rows, ranks=4)
+    return {
+        "main": overview(rows, sizes),
+        "mpi": times(two, "serry-go", "MPI"),
+        "gloo": times(two, "serry-python", "gloo"),
+        "shared_mpi": times(four, "serry-go", "MPI"),
+        "shared_gloo": times(four, "serry-python", "gloo"),
+    }
 
 
 @benchmark(

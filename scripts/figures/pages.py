@@ -30,23 +30,15 @@ def markdown(table: Table) -> str:
     return "".join([header, "|---" + "|--:" * (len(table[0]) - 1) + "|\n", *rows])
 
 
-def row(name: str, label: str) -> dict[str, str]:
+def row(name: str, label: str, part: str = "main") -> dict[str, str]:
     """Returns the cells of a row by their columns."""
-    header, *rows = load(name)["tables"]["main"]
+    header, *rows = load(name)["tables"][part]
     return dict(zip(header, {cells[0]: cells for cells in rows}[label], strict=True))
 
 
-def worst_case(part: str) -> str:
-    """Describes the collective that is slowest beside MPI, from Go or C."""
-    header, *rows = load("collectives")["tables"][part]
-    ratio, label, size = max(
-        (float(figure.replace(",", "")), cells[0], size)
-        for cells in rows
-        for size, cell in zip(header[1:], cells[1:], strict=True)
-        for figure in cell.split("/")[:2]
-    )
-    operation, link = label.split(", ")
-    return f"{ratio:g} times MPI's time ({operation} of {size} over {'TCP' if link == 'tcp' else 'shared memory'})"
+def beside_gloo(label: str, link: str) -> list[str]:
+    time, ratio = row("collectives", f"all_reduce, {link}", "gloo")["256 KiB"].rstrip(")").split(" (")
+    return [label, time, f"{ratio} times gloo's time"]
 
 
 def headlines() -> str:
@@ -60,19 +52,24 @@ def headlines() -> str:
     paused = "[The pause of a stream whose instance is killed](docs/guides/vllm-store.md), 4,000 tokens"
     getting = "[Getting 64 blocks of 2 MiB from the store](docs/reference/store.md#speed), over TCP"
     beside_mpi = (stepping, step), ("The same over TCP", remote)
+    two, four = (row("collectives", f"{ranks} ranks, Go or C, beside MPI") for ranks in (2, 4))
     table = [
         ["case", "result", "for comparison"],
         [f"{killed}, median", kill["p50"], f"the slowest took {kill['max']}"],
         [cut_off, host["longest time"], "1 s of that is the heartbeat limit"],
         *([label, cells["serry"], f"{cells['serry/MPI']} times MPI's time"] for label, cells in beside_mpi),
+        beside_gloo(f"[all_reduce from torch]({benchmarks}#beside-gloo), 256 KiB, 2 ranks, shared memory", "shared memory"),
+        beside_gloo("The same over TCP", "TCP"),
         [paused, stream["with the store"], f"{stream['without it']} without the store"],
         [getting, f"{get['serry']} GB/s", f"{get['ratio']} times Mooncake's speed"],
     ]
     return (
         f"{markdown(table)}\nSmall collectives, and most over TCP, are"
         f" [slower than MPI's]({benchmarks}#where-serry-is-slower-and-why).\n"
-        f"With a core for each rank, the worst case takes {worst_case('main')}.\n"
-        f"With more ranks than cores, it takes {worst_case('shared')}."
+        f"With a core for each rank, the median case takes {two['median']} times MPI's time,"
+        f" and the worst {two['worst']} times ({two['the worst case']}).\n"
+        f"With more ranks than cores, the median is {four['median']},"
+        f" and the worst {four['worst']} ({four['the worst case']})."
     )
 
 
