@@ -6,7 +6,7 @@ python_units = $(addprefix pylong:,$(shell grep -lE '$(long_mark)' $(1)/tests/te
 go_units = $(addprefix $(1):,$(filter $(call having,^func (Test|Fuzz|Example)),$(sort $(2))))
 
 # Only what has long tests is a unit. make test and make race run the rest.
-long_mark = mark\.long|\blong[(]|(@|=|= )long\b
+long_mark = (mark|ranks)\.long|rdma_devices|\blong[(]|(@|=|= )long\b
 with_long_tests = $(call having,long\.(Only|Enabled))
 with_more_races = $(with_long_tests) $(call having,testing\.Short)
 
