@@ -10,6 +10,7 @@ import (
 
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/rendezvous"
 
 	"github.com/stretchr/testify/require"
@@ -106,6 +107,7 @@ func TestJoinerStartsBeforeTheWorld(t *testing.T) {
 // A program that calls Admit in each step sees the replacements in the same step on all ranks, although some ranks call it earlier, and
 // never waits needlessly. The test repeats this several times.
 func TestAdmitInSteps(t *testing.T) {
+	long.Slow(t)
 	links(t, func(t *testing.T, cfg Config) {
 		t.Parallel()
 		ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 
 	"github.com/stretchr/testify/require"
 )
@@ -103,6 +104,7 @@ func TestLastOfAHost(t *testing.T) {
 // A stopped rank is late rather than dead. It is evicted when the operation times out, and the reason names it. When it continues, it
 // learns of its eviction. It must not affect the others, which check every sum.
 func TestStopped(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	const deadline = time.Second
 	for _, l := range []string{"auto", "tcp"} {

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // pairOf runs a dispatch and its combine, and calls a function between the two.
@@ -33,6 +35,7 @@ func pairOf(ctx context.Context, g *Group, own func()) (Result, error) {
 // A rank that dispatches and then stays in its own code is as late as one that never dispatches. No rank is late if all of them
 // compute for long between the halves.
 func TestLateBetweenTheHalves(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	links(t, func(t *testing.T, cfg Config) {
 		const n, late, deadline = 3, 1, time.Second

@@ -31,6 +31,7 @@ func evictLate(ctx context.Context, t *testing.T, ws []*World, rank int) {
 
 // A program may learn of its eviction from any call, or from its events.
 func TestEvictionIsUnreportedUntilTheProgramIsTold(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	for name, call := range map[string]func(context.Context, *World){
 		"collective": func(ctx context.Context, w *World) { _, _ = w.Barrier(ctx) },

@@ -12,6 +12,7 @@ import (
 
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/pg/internal/bootstrap"
 )
@@ -175,6 +176,7 @@ func TestJoinOverTwoHosts(t *testing.T) {
 
 // If all members are dead, a replacement fails instead of waiting for ever.
 func TestAllGone(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	for _, l := range []string{"auto", "tcp"} {
 		t.Run(l, func(t *testing.T) {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/rendezvous"
 
 	"github.com/stretchr/testify/require"
@@ -86,6 +87,7 @@ func ringProgram(args []string, out io.Writer) error {
 
 // Ranks are repeatedly killed in mid-message and replaced. No sender waits for room that a dead process had taken.
 func TestWindowSurvivesKills(t *testing.T) {
+	long.Slow(t)
 	for _, l := range []string{"auto", "tcp"} {
 		t.Run(l, func(t *testing.T) {
 			t.Parallel()

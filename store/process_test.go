@@ -297,6 +297,7 @@ func stoppedWriter(t *testing.T, links string, size int, ttl time.Duration, opti
 }
 
 func TestStoppedWriterIsFenced(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	const size, ttl = 32 * mib, 3 * time.Second
 	twoCopies := func(cmd *exec.Cmd) { cmd.Env = append(cmd.Environ(), "SERRY_CMA=off") }

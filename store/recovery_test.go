@@ -45,6 +45,7 @@ func TestDiskSurvivesItsOwnerAndTheEmbeddedMaster(t *testing.T) {
 }
 
 func TestNothingReturnsFromADiskThatWasAway(t *testing.T) {
+	long.Slow(t)
 	t.Parallel()
 	for _, order := range []string{"leave, change, restart", "leave, restart, change, restart", "stop, leave, start, change, restart"} {
 		t.Run(order, func(t *testing.T) {

@@ -151,6 +151,7 @@ func assemble(t *testing.T, stream string) map[string]string {
 }
 
 func TestStreamIsContinuedWhereverItDies(t *testing.T) {
+	long.Slow(t)
 	const usage = `,"stream_options":{"include_usage":true}`
 	for _, more := range []string{"", usage + `,"max_tokens":12,"logprobs":1`, usage + `,"max_tokens":12,"stream_interval":5`,
 		`,"max_tokens":12,"return_token_ids":true,"stream_options":{"include_usage":true,"continuous_usage_stats":true}`,

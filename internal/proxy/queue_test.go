@@ -98,6 +98,7 @@ func TestHeartbeatsPassAnInnerProxy(t *testing.T) {
 }
 
 func TestReportedProgressExcusesAQueue(t *testing.T) {
+	long.Slow(t)
 	var step atomic.Int64
 	for name, progress := range map[string]func(*mockVLLM){
 		"an older plugin": func(m *mockVLLM) { m.stalled.Store("0.0") },

@@ -386,6 +386,7 @@ func TestStreamsOfAnUnlistedInstanceMove(t *testing.T) {
 }
 
 func TestHungInstanceIsTakenOutUntilAProbeSucceeds(t *testing.T) {
+	long.Slow(t)
 	for _, reports := range []bool{false, true} {
 		t.Run(fmt.Sprint("reports=", reports), func(t *testing.T) {
 			t.Parallel()
