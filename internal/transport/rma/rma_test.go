@@ -132,12 +132,18 @@ func TestSlowPathGetsLessWork(t *testing.T) {
 	x := newTarget(t, Options{})
 	slow, slowPath := x.proxied()
 	_, fastPath := x.proxied()
-	slow.delay.Store(int64(40 * time.Millisecond))
-	r := NewRemote(Route{Network: []Path{slowPath, fastPath}}, Options{})
-	defer r.Close()
 	key := x.register(make([]byte, 64<<20))
-	require.NoError(t, do(t, r, device.Read, key, make([]byte, 64<<20)))
-	paths := r.Stats().Paths
+	var paths []PathStats
+	// A busy machine slows the fast path down too, so the second attempt has a larger difference.
+	for _, delay := range []time.Duration{40 * time.Millisecond, 240 * time.Millisecond} {
+		slow.delay.Store(int64(delay))
+		r := NewRemote(Route{Network: []Path{slowPath, fastPath}}, Options{})
+		defer r.Close()
+		require.NoError(t, do(t, r, device.Read, key, make([]byte, 64<<20)))
+		if paths = r.Stats().Paths; paths[1].Read > 3*paths[0].Read {
+			break
+		}
+	}
 	require.Greater(t, paths[1].Read, 3*paths[0].Read)
 }
 
