@@ -132,7 +132,8 @@ func (w *silenceWatch) collect(a *activeBatches, now time.Time) {
 		} else {
 			x.silence = now.Sub(p.began) - time.Duration(p.askingAt.Load())
 		}
-		x.silence = min(x.silence, now.Sub(w.awake))
+		// Reads that need no help from the peer leave its clock running, so a later write must not inherit it.
+		x.silence = min(x.silence, now.Sub(p.began), now.Sub(w.awake))
 		w.waits = append(w.waits, x)
 	}
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/serry-project/serry/bindings/internal/mooncake/tcpproto"
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/transport/engineport"
 )
 
 func TestExcess(t *testing.T) {
@@ -45,6 +46,19 @@ func TestExcess(t *testing.T) {
 		}
 		require.Equal(t, c.failed, failed, name)
 	}
+}
+
+func TestANewWriteIsNotSilentAfterManyReads(t *testing.T) {
+	defer func(real func(any, device.Op) (time.Duration, bool)) { engineport.Silence = real }(engineport.Silence)
+	engineport.Silence = func(any, device.Op) (time.Duration, bool) { return time.Hour, true }
+	now := time.Now()
+	write := newPending(t.Context(), &Batch{Op: device.Write})
+	write.blocking, write.began = true, now.Add(-time.Millisecond)
+	write.moving.Store(new(peer))
+	var a activeBatches
+	a.add(write)
+	a.watch.collect(&a, now)
+	require.Equal(t, time.Millisecond, a.watch.waits[0].silence)
 }
 
 func TestCallIsBoundToItsRegistration(t *testing.T) {

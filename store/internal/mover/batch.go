@@ -116,7 +116,7 @@ func (b *Batch) Add(s Span) {
 	b.Spans = append(b.Spans, s)
 }
 
-// Run moves all spans, and sets the Checksum and Err of each. A chunk fails if its target is silent for timeout.
+// Run moves all spans, and sets the Checksum and Err of each. A chunk fails if its target is silent for timeout, or longer with Span.Patient.
 func (b *Batch) Run(ctx context.Context, op transfer.Op, timeout time.Duration) {
 	b.ctx, b.timeout = ctx, timeout
 	if b.gpu != nil {

@@ -161,7 +161,11 @@ func (t *Target) transfer(ctx context.Context, requests []transfer.Request, pati
 func (t *Target) readDisk(ctx context.Context, first *Span, requests []transfer.Request, patience engineport.Patience) error {
 	var ticket atomic.Uint64
 	calls, cancel := whileAlive(ctx, 4*patience.Limit, func(ctx context.Context) bool {
-		return t.stager.Keep(ctx, ticket.Load()) || ticket.Load() != 0 && t.delivers()
+		if held := ticket.Load(); held != 0 {
+			return t.stager.Keep(ctx, held) || t.delivers()
+		}
+		// Slow readers may hold all of the owner's buffers. Wait for them only without another replica.
+		return patience.Extend != nil && t.stager.Keep(ctx, 0)
 	})
 	defer cancel()
 	r := protocol.StageRequest{Segment: t.id, Piece: first.Piece, Offset: requests[0].Offset, Sum: first.Compare}
