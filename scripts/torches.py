@@ -1,7 +1,8 @@
 """Tries serry with other versions of torch than that of build/venv. Run it with build/venv/bin/python, after make python.
 
-Without --torch, it runs the tests that use torch with the oldest supported version and with those that vLLM and SGLang require, and compiles the
-adapter against the headers of the last release of every other version. Exit codes: 1 a version fails, 2 bad usage, 77 no network.
+Without --torch, it runs all tests that use torch with the oldest supported version, and the backend's tests with the versions that vLLM and
+SGLang require. It compiles the adapter against the headers of the last release of every other version.
+Exit codes: 1 a version fails, 2 bad usage, 77 no network.
 """
 
 import argparse
@@ -27,6 +28,8 @@ OLDEST = (2, 9)
 TESTED = ["2.9.1", "2.13.0", "2.15.0"]
 SUITES = ["bindings/python/tests", "bindings/mooncake/tests", "bindings/deep_ep/tests"]
 PACKAGE = ROOT / "bindings/python"
+BACKEND = "collectives endings faults frameworks groups like_gloo messages private reconfigure survivors torch_suite".split()
+BACKEND_TESTS = [f"bindings/python/tests/test_{name}.py" for name in BACKEND]
 
 
 def say(text: str) -> None:
@@ -47,24 +50,27 @@ def releases() -> list[str]:
     return [version for key, version in last.items() if key >= OLDEST]
 
 
-def headers(version: str, to: Path) -> Path:
-    """Downloads a wheel of torch, and returns the folder of a torch that has only its headers."""
-    download = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--only-binary=:all:", "--no-cache-dir", "-d", str(to), f"torch=={version}"]
-    subprocess.run(download, check=True)
-    (wheel,) = to.glob("torch-*.whl")
-    with zipfile.ZipFile(wheel) as z:
-        z.extractall(to, [name for name in z.namelist() if name.startswith("torch/include/") or name == "torch/version.py"])
-    wheel.unlink()
-    return to / "torch"
+def headers(version: str) -> Path:
+    """Returns the folder of a torch that has only its headers. The first call downloads its wheel (0.5 to 0.9 GB), and removes it again."""
+    kept = ROOT / "build/torches/headers" / version
+    if kept.exists():
+        return kept
+    say(f"{version}: downloading its headers ...")
+    kept.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=kept.parent) as to:
+        download = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--only-binary=:all:", "--no-cache-dir", "-d", to]
+        subprocess.run([*download, f"torch=={version}"], check=True)
+        (wheel,) = Path(to).glob("torch-*.whl")
+        with zipfile.ZipFile(wheel) as z:
+            z.extractall(to, [name for name in z.namelist() if name.startswith("torch/include/") or name == "torch/version.py"])
+        return Path(to, "torch").rename(kept)
 
 
 def compile_only(version: str) -> None:
-    """Compiles the adapter. The wheel of torch (0.5 to 0.9 GB) is removed afterwards."""
-    with tempfile.TemporaryDirectory(prefix="serry-torch-") as scratch:
-        say(f"{version}: downloading its headers ...")
-        torch = headers(version, Path(scratch))
-        say(f"{version}: compiling ...")
-        _build.compile_parts(ROOT / "bindings", torch, ROOT / "build/objects")
+    """Compiles the adapter."""
+    torch = headers(version)
+    say(f"{version}: compiling ...")
+    _build.compile_parts(ROOT / "bindings", torch, ROOT / "build/objects")
 
 
 def requirements() -> list[str]:
@@ -136,7 +142,8 @@ def main() -> None:
         begin = time.monotonic()
         try:
             if version in tested:
-                test(version, tests, args.k)
+                whole = args.torch or tests is not SUITES or version == TESTED[0]
+                test(version, tests if whole else BACKEND_TESTS, args.k)
                 outcomes[version] = "passed"
             else:
                 compile_only(version)

@@ -43,6 +43,15 @@ print(f"sum {t.item()} in {sys.prefix}\\n", end="")
 dist.destroy_process_group()
 """
 
+# g++, with a cache. The name of an object file has the digest of its sources, of torch's version and of the flags.
+CACHING_COMPILER = """#!/bin/bash
+[[ " $* " == *" -c "* ]] || exec g++ "$@"
+out=${!#} name=$(basename "${!#}")
+kept=$(dirname "$0")/${name%.*}.o
+[ -e "$kept" ] || { g++ "$@" && cp "$out" "$kept"; } || exit
+cp "$kept" "$out"
+"""
+
 
 def run(*command, cwd=None, check=True, timeout=120, **env):
     env = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "SERRY_PYTHON")} | env
@@ -122,8 +131,8 @@ class Venv:
         self.path, self.python, self.serry = path, path / "bin/python", path / "bin/serry"
         run(sys.executable, "-m", "venv", path)
 
-    def pip_install(self, *args):
-        run(self.python, "-m", "pip", "install", "--no-cache-dir", *args, timeout=1800)
+    def pip_install(self, *args, **env):
+        run(self.python, "-m", "pip", "install", "--no-cache-dir", *args, timeout=1800, **env)
 
     def add_torch(self):
         """Installs torch with uv, which links it from its cache and follows this project's list of packages to leave out."""
@@ -153,6 +162,14 @@ class Venv:
 def venv(tmp_path):
     yield Venv(tmp_path / "venv")
     shutil.rmtree(tmp_path / "venv")
+
+
+@pytest.fixture(scope="module")
+def compiler(tmp_path_factory):
+    path = tmp_path_factory.mktemp("objects") / "g++"
+    path.write_text(CACHING_COMPILER)
+    path.chmod(0o755)
+    return str(path)
 
 
 @pytest.fixture
@@ -199,21 +216,21 @@ def test_wheel(venv, etcd, tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("isolated", [True, False], ids=["isolated", "not isolated"])
-def test_git_url(venv, isolated):
+def test_git_url(venv, compiler, isolated):
     venv.add_torch()
     if not isolated:
         venv.pip_install("hatchling")
-    venv.pip_install(*([] if isolated else ["--no-build-isolation"]), GIT_URL)
+    venv.pip_install(*([] if isolated else ["--no-build-isolation"]), GIT_URL, CXX=compiler)
     assert venv.tag().startswith(f"{CPYTHON}-{CPYTHON}-linux_")
     venv.check_command()
     venv.check_backend()
 
 
 @pytest.mark.long
-def test_git_url_before_torch(venv):
+def test_git_url_before_torch(venv, compiler):
     venv.pip_install(GIT_URL)
     assert venv.tag().startswith("py3-none-linux_")
     venv.check_command()
     run(venv.python, "-c", LOAD_LIBRARY, cwd=venv.path)
     venv.add_torch()
-    venv.check_backend(compiler=os.environ.get("CXX", "g++"))
+    venv.check_backend(compiler=compiler)

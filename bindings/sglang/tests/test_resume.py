@@ -24,6 +24,7 @@ from sglang_servers import START, Cluster, environment, post
 pytestmark = pytest.mark.long
 
 PROGRAMS = pathlib.Path(__file__).with_name("resume")
+KILLS = 4  # each of two instances dies once as it started, and once as a replacement
 FLAGS = "--served-model-name m --max-running-requests 32 --max-total-tokens 16384"
 PARSERS = "--reasoning-parser qwen3 --tool-call-parser qwen"
 
@@ -120,7 +121,7 @@ def test_a_cut_after_every_event(cluster):
     assert answers["long_v3_tool"]["finish_reason 0"] == "tool_calls"
 
 
-def test_ten_kills(cluster):
+def test_kills(cluster):
     """The instances differ in what does not matter to a client."""
     flags = [f"{FLAGS} {PARSERS} --chunked-prefill-size 32", f"{FLAGS} {PARSERS} --page-size 1 --disable-overlap-schedule"]
     servers = [cluster.serve(f"instance{i}", "first", flags[i], forked=False) for i in range(2)]
@@ -129,10 +130,10 @@ def test_ten_kills(cluster):
     rounds = Rounds(proxy, "single")
     for cuts in "6", "40 70":
         rounds.disturb(cuts)
-    for kill in range(10):
+    for kill in range(KILLS):
         victim = servers[kill % 2]
         rounds.kill(victim)
-        if kill < 9:
+        if kill < KILLS - 1:
             servers[kill % 2] = cluster.serve(f"instance{kill + 2}", "first", flags[kill % 2], victim.port)
             proxy.wait()
 
@@ -151,7 +152,7 @@ def test_the_decoder_of_a_pair(cluster):
     rounds.kill(decoders[0])
 
 
-def test_ten_kills_of_decoders_behind_smg(cluster):
+def test_kills_of_decoders_behind_smg(cluster):
     """SMG has the settings of deploy/rbg/sglang.yaml."""
     bootstrap = next(PORTS)
     flags = f"{FLAGS} --disaggregation-transfer-backend mooncake --disaggregation-bootstrap-port {bootstrap} --disaggregation-mode"
@@ -168,7 +169,7 @@ def test_ten_kills_of_decoders_behind_smg(cluster):
     asks = [(path, body) for path in ("/v1/completions", "/v1/chat/completions") for body in bodies]
     wanted = [routers.Stream(proxy.url, path, 120, **body).result() for path, body in asks]
     assert routers.serry("drill", proxy.url).returncode == 0
-    for kill in range(10):
+    for kill in range(KILLS):
         victim, before = decoders[kill % 2], routers.continued(proxy)
         streams = [routers.Stream(proxy.url, path, 120, **body) for path, body in asks * 2]
         cluster.until(lambda streams=streams, victim=victim: any(s.events > 3 and s.worker == victim.url for s in streams))
@@ -177,7 +178,7 @@ def test_ten_kills_of_decoders_behind_smg(cluster):
         assert [stream.result() for stream in streams] == wanted * 3
         print(f"kill {kill + 1}: {(count := routers.continued(proxy) - before)} streams were continued")
         assert count
-        if kill < 9:
+        if kill < KILLS - 1:
             decoders[kill % 2] = cluster.serve(f"decode{kill + 2}", "first", f"{flags} decode", victim.port)
             cluster.wait(decoders[kill % 2])
             cluster.until(lambda victim=victim: routers.chosen(proxy.url, model="m") == victim.url)

@@ -9,7 +9,7 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from servers import CORES, GRANITE, PROMPTS, VENV, direct, environment, needs_vllm, plain_server
+from servers import CORES, GRANITE, PROMPTS, VENV, direct, environment, needs_vllm, plain_server, tiny_model
 
 FLAGS = "--max-model-len 512 --kv-cache-memory-bytes 536870912 --no-enable-prefix-caching".split()
 PARALLEL = ["--data-parallel-size", "2", "--enable-expert-parallel"]
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.long, needs_vllm]
 
 def complete(url, prompt):
     """Returns the greedy answer as a list of (token, log-probability)."""
-    body = {"model": GRANITE, "prompt": prompt, "max_tokens": TOKENS, "temperature": 0, "logprobs": 1, "ignore_eos": True}
+    body = {"prompt": prompt, "max_tokens": TOKENS, "temperature": 0, "logprobs": 1, "ignore_eos": True}
     request = urllib.request.Request(f"{url}/v1/completions", json.dumps(body).encode(), {"Content-Type": "application/json"})
     with direct.open(request, timeout=900) as response:
         logprobs = json.load(response)["choices"][0]["logprobs"]
@@ -61,16 +61,27 @@ def test_layer_is_bit_identical(tmp_path):
             rank.kill()
 
 
-@pytest.mark.parametrize("mode", ["eager", "compiled"])
-def test_same_answers(tmp_path, mode):
-    flags = ["--enforce-eager"] * (mode == "eager")  # on both sides: compilation changes the rounding of vLLM's other layers
-    with plain_server(tmp_path / "single", GRANITE, FLAGS + flags, ",".join(CORES)) as (url, log, _):
-        single = runs(f"one instance on both cores, {mode}", url)
+def beside_one_instance(folder, model, flags, experts):
+    """Returns the runs of a single instance, and those of two ranks."""
+    with plain_server(folder / "single", model, FLAGS + flags, ",".join(CORES)) as (url, log, _):
+        single = runs("one instance on both cores", url)
         assert "serry.ep routes" not in log.read_text()
-    with plain_server(tmp_path / "parallel", GRANITE, FLAGS + PARALLEL + flags, "|".join(CORES)) as (url, log, _):
-        answers = runs(f"two ranks with serry.ep, {mode}", url)
-        assert log.read_text().count("has 16 of 32 experts") == 2
+    with plain_server(folder / "parallel", model, FLAGS + PARALLEL + flags, "|".join(CORES)) as (url, log, _):
+        answers = runs("two ranks with serry.ep", url)
+        assert log.read_text().count(f"has {experts // 2} of {experts} experts") == 2
         assert "differ from a single instance" not in log.read_text()
+    return single, answers
+
+
+def test_same_answers_when_compiled(tmp_path):
+    single, answers = beside_one_instance(tmp_path, tiny_model(tmp_path, "qwen3_moe"), ["--dtype", "float32"], 12)
+    for ours, theirs in zip(answers, single, strict=True):
+        difference, share = distance(ours, theirs)
+        assert share == 1 and difference < 1e-4
+
+
+def test_same_answers(tmp_path):
+    single, answers = beside_one_instance(tmp_path, GRANITE, ["--enforce-eager"], 32)
     own = distance(*single)
     found = [distance(ours, theirs) for ours, theirs in zip(answers, single, strict=True)]
     print(f"(mean difference of log-probabilities, share of equal tokens): {own} between the single instance's runs, {found} with serry.ep")
