@@ -16,22 +16,6 @@ import (
 
 // The tests in this file check the package's guarantees one by one.
 
-// all runs f on every rank with an open Buffer.
-func all(t testing.TB, w *world, cfg Config, f func(ctx context.Context, buf *Buffer)) {
-	t.Helper()
-	view := w.views[w.version]
-	w.each(t, view.Slots(), func(ctx context.Context, g *fakeGroup) {
-		buf, err := Open(ctx, g, cfg)
-		if err != nil {
-			panic(err)
-		}
-		f(ctx, buf)
-		if err := buf.Close(ctx); err != nil {
-			panic(err)
-		}
-	})
-}
-
 func wantReport(t testing.TB, cfg *Config, buf *Buffer, b batch, r *result) {
 	if err := checkResult(cfg, b, r); err != nil {
 		t.Errorf("rank %d: %v", buf.rank, err)
@@ -119,7 +103,7 @@ func TestDedupIsOnlyAnEncoding(t *testing.T) {
 	w := newWorld(1, cfg.SlotBytes(1))
 	sizes := map[string]int{}
 	w.corrupt = func(from, to int, half string, part []byte) []byte { sizes[half] = len(part); return part }
-	all(t, w, cfg, func(ctx context.Context, buf *Buffer) {
+	allFromOpen(t, w, cfg, func(ctx context.Context, buf *Buffer) {
 		b := randomBatch(3, 0, 0, &cfg, 2)
 		copy(b.experts, []int32{0, 1, 2, 3, 0, 1, 2, 3})
 		for i := range b.weights {
@@ -275,14 +259,15 @@ func TestLossOfAnIdleRankChangesNothing(t *testing.T) {
 	in := func(rank, step int) batch { return randomBatch(9, uint64(rank), 0, &cfg, (2-rank)*2) }
 	w := newWorld(3, cfg.SlotBytes(3))
 	w.killAt(2, 2, "combine.before")
-	res := w.steps(t, cfg, 3, in)
-	for i := range res {
-		for r := range 2 {
-			if err := checkResult(&cfg, in(r, i), res[i][r]); err != nil {
-				t.Error(err)
-			}
-			if err := sameBits(res[i][r].out, res[0][r].out); err != nil || res[i][r].rep.Tainted != 0 {
-				t.Errorf("step %d: %v", i, err)
+	for res := range w.steps(t, cfg, 3, in) {
+		for i := range res {
+			for r := range 2 {
+				if err := checkResult(&cfg, in(r, i), res[i][r]); err != nil {
+					t.Error(err)
+				}
+				if err := sameBits(res[i][r].out, res[0][r].out); err != nil || res[i][r].rep.Tainted != 0 {
+					t.Errorf("step %d: %v", i, err)
+				}
 			}
 		}
 	}
@@ -334,7 +319,7 @@ func TestTooManyTokensFailsTheStepOnAll(t *testing.T) {
 func TestRaggedWithoutMaxTokens(t *testing.T) {
 	cfg := config(t, 4, 1, 8, 0, 2, 1)
 	w := newWorld(2, 4096)
-	all(t, w, cfg, func(ctx context.Context, buf *Buffer) {
+	allFromOpen(t, w, cfg, func(ctx context.Context, buf *Buffer) {
 		for i, n := range []int{3, 40, 0, 90} {
 			if buf.rank == 1 {
 				n /= 3
@@ -377,7 +362,7 @@ func TestOverflowAtTheReceiver(t *testing.T) {
 	})
 }
 
-// Open compares every field of the Config, and all ranks return the same error for a mismatch.
+// New and Open compare every field of the Config, and all ranks return the same error for a mismatch.
 func TestMismatchNamesRankAndField(t *testing.T) {
 	base := config(t, 4, 2, 4, 8, 3, 1)
 	for field, change := range map[string]func(c *Config){
@@ -396,21 +381,23 @@ func TestMismatchNamesRankAndField(t *testing.T) {
 		w := newWorld(3, 2*base.SlotBytes(3))
 		var mu sync.Mutex
 		var errs []string
-		w.each(t, []int{0, 1, 2}, func(ctx context.Context, g *fakeGroup) {
-			c := base
-			if g.rank == 1 {
-				change(&c)
-			}
-			_, err := Open(ctx, g, c)
-			var m *ErrMismatch
-			if !errors.As(err, &m) || m.Rank != 1 || m.Field != field {
-				t.Errorf("%s: rank %d: %v", field, g.rank, err)
-				return
-			}
-			mu.Lock()
-			defer mu.Unlock()
-			errs = append(errs, err.Error())
-		})
+		for run := range w.runners() {
+			run(t, func(_ context.Context, rank int, open opener) {
+				c := base
+				if rank == 1 {
+					change(&c)
+				}
+				_, err := open(c)
+				var m *ErrMismatch
+				if !errors.As(err, &m) || m.Rank != 1 || m.Field != field {
+					t.Errorf("%s: rank %d: %v", field, rank, err)
+					return
+				}
+				mu.Lock()
+				defer mu.Unlock()
+				errs = append(errs, err.Error())
+			})
+		}
 		if len(slices.Compact(errs)) != 1 {
 			t.Errorf("not alike: %q", errs)
 		}
@@ -421,25 +408,27 @@ func TestMismatchNamesRankAndField(t *testing.T) {
 func TestInvalidConfigurationOnOneRank(t *testing.T) {
 	base := config(t, 4, 2, 4, 8, 3, 1)
 	w := newWorld(3, base.SlotBytes(3))
-	w.each(t, []int{0, 1, 2}, func(ctx context.Context, g *fakeGroup) {
-		c := base
-		if g.rank == 2 {
-			c.Hidden, c.TopK, c.Placement, c.DType = 0, 0, nil, 77
-		}
-		_, err := Open(ctx, g, c)
-		if g.rank == 2 {
-			for _, s := range []string{"Hidden is 0", "TopK is 0", "no placement", "DType"} {
-				if !strings.Contains(err.Error(), s) {
-					t.Errorf("%q misses %q", err, s)
-				}
+	for run := range w.runners() {
+		run(t, func(_ context.Context, rank int, open opener) {
+			c := base
+			if rank == 2 {
+				c.Hidden, c.TopK, c.Placement, c.DType = 0, 0, nil, 77
 			}
-			return
-		}
-		var p *ErrPoisoned
-		if !errors.As(err, &p) || p.Rank != 2 || p.Reason != ReasonConfig {
-			t.Error(err)
-		}
-	})
+			_, err := open(c)
+			if rank == 2 {
+				for _, s := range []string{"Hidden is 0", "TopK is 0", "no placement", "DType"} {
+					if !strings.Contains(err.Error(), s) {
+						t.Errorf("%q misses %q", err, s)
+					}
+				}
+				return
+			}
+			var p *ErrPoisoned
+			if !errors.As(err, &p) || p.Rank != 2 || p.Reason != ReasonConfig {
+				t.Error(err)
+			}
+		})
+	}
 }
 
 // Open rejects a staging buffer that is too small for a dispatch or for an even load, and more handles than the group's depth.
@@ -468,7 +457,7 @@ func TestCancellation(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 2, 1)
 	w := newWorld(2, cfg.SlotBytes(2))
 	gate := make(chan struct{})
-	all(t, w, cfg, func(ctx context.Context, buf *Buffer) {
+	allFromOpen(t, w, cfg, func(ctx context.Context, buf *Buffer) {
 		b := randomBatch(4, uint64(buf.rank), 0, &cfg, 4)
 		out, r := newOutput(&cfg, 4)
 		if buf.rank == 1 { // rank 1 is late for both halves

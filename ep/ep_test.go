@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/testing/long"
 	"pgregory.net/rapid"
 )
 
@@ -28,6 +29,7 @@ func drawConfig(t *rapid.T, n int) Config {
 
 // For any shape, the output has the bits of a loop in one process, and all ranks report the same.
 func TestRandomShapesAgainstOracle(t *testing.T) {
+	long.Slow(t)
 	rapid.Check(t, func(rt *rapid.T) {
 		n := rapid.IntRange(1, 5).Draw(rt, "R")
 		cfg := drawConfig(rt, n)
@@ -36,12 +38,13 @@ func TestRandomShapesAgainstOracle(t *testing.T) {
 		w := newWorld(n, cfg.SlotBytes(n))
 		w.unaligned = rapid.Bool().Draw(rt, "unaligned")
 		in := func(rank, step int) batch { return randomBatch(seed, uint64(rank), uint64(step), &cfg, tokens[rank]) }
-		res := w.steps(rt, cfg, 3, in)
-		agree(rt, res)
-		for i := range res {
-			for r, v := range res[i] {
-				if err := checkResult(&cfg, in(r, i), v); err != nil {
-					rt.Fatalf("step %d, rank %d: %v", i, r, err)
+		for res := range w.steps(rt, cfg, 3, in) {
+			agree(rt, res)
+			for i := range res {
+				for r, v := range res[i] {
+					if err := checkResult(&cfg, in(r, i), v); err != nil {
+						rt.Fatalf("step %d, rank %d: %v", i, r, err)
+					}
 				}
 			}
 		}
@@ -65,6 +68,7 @@ func (w *world) killAt(rank int, seq uint64, point string) {
 // With two replicas, the output is bit-identical and the survivors agree, whichever rank dies at whichever point. With one replica, the
 // lost experts are reported.
 func TestKillAtEachPoint(t *testing.T) {
+	long.Slow(t)
 	const n, steps = 4, 3
 	for _, replicas := range []int{1, 2} {
 		for victim := range n {
@@ -74,33 +78,34 @@ func TestKillAtEachPoint(t *testing.T) {
 					in := func(rank, step int) batch { return randomBatch(7, uint64(rank), uint64(step), &cfg, 6) }
 					w := newWorld(n, cfg.SlotBytes(n))
 					w.killAt(victim, 2, point) // operation 0 is Open, so this is the second step
-					res := w.steps(t, cfg, steps, in)
-					agree(t, res)
-					tainted := 0
-					for i := range res {
-						for r, v := range res[i] {
-							if r == victim {
-								continue
-							}
-							if err := checkResult(&cfg, in(r, i), v); err != nil {
-								t.Errorf("step %d, rank %d: %v", i, r, err)
-							}
-							undisturbed, _, _ := oracle(&cfg, in(r, i), nil)
-							if err := sameBits(v.out, undisturbed); replicas == 2 && err != nil {
-								t.Errorf("step %d, rank %d: a covered failure changed a bit: %v", i, r, err)
-							}
-							for _, m := range v.mass {
-								if m > 0 {
-									tainted++
+					for res := range w.steps(t, cfg, steps, in) {
+						agree(t, res)
+						tainted := 0
+						for i := range res {
+							for r, v := range res[i] {
+								if r == victim {
+									continue
+								}
+								if err := checkResult(&cfg, in(r, i), v); err != nil {
+									t.Errorf("step %d, rank %d: %v", i, r, err)
+								}
+								undisturbed, _, _ := oracle(&cfg, in(r, i), nil)
+								if err := sameBits(v.out, undisturbed); replicas == 2 && err != nil {
+									t.Errorf("step %d, rank %d: a covered failure changed a bit: %v", i, r, err)
+								}
+								for _, m := range v.mass {
+									if m > 0 {
+										tainted++
+									}
 								}
 							}
 						}
-					}
-					if (replicas == 1) != (tainted > 0) {
-						t.Errorf("%d tokens have lost mass", tainted)
-					}
-					if last := res[steps-1][(victim+1)%n].rep; last.Active.Has(victim) || last.Active.Len() != n-1 {
-						t.Errorf("last step ran with %v", last.Active.Slots())
+						if (replicas == 1) != (tainted > 0) {
+							t.Errorf("%d tokens have lost mass", tainted)
+						}
+						if last := res[steps-1][(victim+1)%n].rep; last.Active.Has(victim) || last.Active.Len() != n-1 {
+							t.Errorf("last step ran with %v", last.Active.Slots())
+						}
 					}
 				})
 			}
@@ -110,6 +115,7 @@ func TestKillAtEachPoint(t *testing.T) {
 
 // The output matches the oracle through random deaths, several at once or one after the other, even during Open.
 func TestRandomKillsAgainstOracle(t *testing.T) {
+	long.Slow(t)
 	rapid.Check(t, func(rt *rapid.T) {
 		n := rapid.IntRange(2, 5).Draw(rt, "R")
 		cfg := drawConfig(rt, n)
@@ -135,15 +141,16 @@ func TestRandomKillsAgainstOracle(t *testing.T) {
 				w.kill(r)
 			}
 		}
-		res := w.steps(rt, cfg, 4, in)
-		agree(rt, res)
-		for i := range res {
-			for r, v := range res[i] {
-				if v == nil || w.dead.Has(r) {
-					continue
-				}
-				if err := checkResult(&cfg, in(r, i), v); err != nil {
-					rt.Fatalf("step %d, rank %d: %v", i, r, err)
+		for res := range w.steps(rt, cfg, 4, in) {
+			agree(rt, res)
+			for i := range res {
+				for r, v := range res[i] {
+					if v == nil || w.dead.Has(r) {
+						continue
+					}
+					if err := checkResult(&cfg, in(r, i), v); err != nil {
+						rt.Fatalf("step %d, rank %d: %v", i, r, err)
+					}
 				}
 			}
 		}
@@ -152,6 +159,7 @@ func TestRandomKillsAgainstOracle(t *testing.T) {
 
 // The received rows are exactly the entries that name a live expert.
 func TestReceivedRowsAreThoseSent(t *testing.T) {
+	long.Slow(t)
 	rapid.Check(t, func(rt *rapid.T) {
 		n := rapid.IntRange(1, 5).Draw(rt, "R")
 		cfg := drawConfig(rt, n)
@@ -176,32 +184,31 @@ func TestReceivedRowsAreThoseSent(t *testing.T) {
 		}
 		var mu sync.Mutex
 		got := 0
-		w.each(rt, view.Slots(), func(ctx context.Context, g *fakeGroup) {
-			buf, err := Open(ctx, g, cfg)
-			if err != nil {
-				panic(err)
+		for run := range w.runners() {
+			got = 0
+			run.withBuffers(rt, cfg, func(ctx context.Context, buf *Buffer) {
+				b := in(buf.rank)
+				h, err := buf.Dispatch(ctx, b.x, b.experts, b.weights)
+				if err != nil {
+					panic(err)
+				}
+				defer h.Release()
+				if err := checkRows(&cfg, buf, h, in, view); err != nil {
+					rt.Errorf("rank %d: %v", buf.rank, err)
+				}
+				y := make([]float32, h.Rows()*cfg.Hidden)
+				if _, err := buf.Combine(ctx, h, y, &Output{Y: make([]float32, len(b.x))}); err != nil {
+					panic(err)
+				}
+				mu.Lock()
+				defer mu.Unlock()
+				for _, bl := range h.Blocks() {
+					got += bl.Count
+				}
+			})
+			if got != want {
+				rt.Fatalf("%d rows received, %d sent", got, want)
 			}
-			b := in(g.rank)
-			h, err := buf.Dispatch(ctx, b.x, b.experts, b.weights)
-			if err != nil {
-				panic(err)
-			}
-			defer h.Release()
-			if err := checkRows(&cfg, buf, h, in, view); err != nil {
-				rt.Errorf("rank %d: %v", g.rank, err)
-			}
-			y := make([]float32, h.Rows()*cfg.Hidden)
-			if _, err := buf.Combine(ctx, h, y, &Output{Y: make([]float32, len(b.x))}); err != nil {
-				panic(err)
-			}
-			mu.Lock()
-			defer mu.Unlock()
-			for _, bl := range h.Blocks() {
-				got += bl.Count
-			}
-		})
-		if got != want {
-			rt.Fatalf("%d rows received, %d sent", got, want)
 		}
 	})
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/testing/long"
 )
 
 // A handle's calls must come in order, and a released handle is stale even after its memory is reused.
@@ -205,6 +206,7 @@ func pipeline(ctx context.Context, buf *Buffer, cfg *Config, n int, in func(rank
 
 // Overlapping steps give the right output, at whichever point a rank dies.
 func TestOverlapWithKill(t *testing.T) {
+	long.Slow(t)
 	const n = 3
 	for _, seq := range []uint64{1, 2, 3, 4} {
 		for _, point := range killPoints {
@@ -306,7 +308,7 @@ func TestSnapshotPerStep(t *testing.T) {
 		if set, v := h.Active(); set != route.All(3) || v != 1 {
 			t.Errorf("rank %d: %v of version %d", buf.rank, set.Slots(), v)
 		}
-		if h.Rows() != 0 {
+		if fromOpen(buf) && h.Rows() != 0 {
 			t.Error("rows of a step that is lost")
 		}
 		if err := h.Recv(ctx); err == nil {
@@ -346,7 +348,7 @@ func TestReleaseEarly(t *testing.T) {
 	for _, state := range []string{"started", "received", "combining"} {
 		cfg := config(t, 4, 2, 3, 4, 3, 2)
 		w := newWorld(3, cfg.SlotBytes(3))
-		told := make(chan struct{}, 2)
+		told := make(chan struct{}, 4) // two for each kind of Buffer
 		all(t, w, cfg, func(ctx context.Context, buf *Buffer) {
 			b := randomBatch(8, uint64(buf.rank), 0, &cfg, 4)
 			if buf.rank == 2 {
@@ -395,7 +397,7 @@ func TestLossMetByAReleasedHandle(t *testing.T) {
 		cfg := config(t, 4, 2, 3, 4, 3, 2)
 		w := newWorld(3, cfg.SlotBytes(3))
 		w.killAt(2, 1, "combine.before")
-		all(t, w, cfg, func(ctx context.Context, buf *Buffer) {
+		allFromOpen(t, w, cfg, func(ctx context.Context, buf *Buffer) {
 			b := randomBatch(8, uint64(buf.rank), 0, &cfg, 4)
 			start := func() (Handle, error) { return buf.StartDispatch(ctx, b.x, b.experts, b.weights) }
 			h, err := start()
@@ -466,12 +468,16 @@ func TestCloseWithLiveHandles(t *testing.T) {
 	})
 }
 
-// A wrong shape fails the step on all ranks. A call with the wrong type sends nothing.
+// A wrong shape fails the step on all ranks. So does a wrong type, for which a Buffer from Open sends nothing.
 func TestWrongShapes(t *testing.T) {
 	cfg := config(t, 4, 2, 3, 4, 2, 1)
 	w := newWorld(2, cfg.SlotBytes(2))
 	all(t, w, cfg, func(ctx context.Context, buf *Buffer) {
 		b := randomBatch(8, uint64(buf.rank), 0, &cfg, 4)
+		wantX := 12 // the ids show that four tokens were meant
+		if fromOpen(buf) {
+			wantX = 9
+		}
 		for _, c := range []struct {
 			arg  string
 			x    []float32
@@ -479,7 +485,7 @@ func TestWrongShapes(t *testing.T) {
 			ws   []float32
 			want int
 		}{
-			{"x", b.x[:11], b.experts, b.weights, 9}, {"experts", b.x, b.experts[:7], b.weights, 8}, {"weights", b.x, b.experts, nil, 8},
+			{"x", b.x[:11], b.experts, b.weights, wantX}, {"experts", b.x, b.experts[:7], b.weights, 8}, {"weights", b.x, b.experts, nil, 8},
 		} {
 			x, ids, ws := b.x, b.experts, b.weights
 			if buf.rank == 1 {
@@ -492,7 +498,8 @@ func TestWrongShapes(t *testing.T) {
 				t.Errorf("%+v, want %s, %d", s, c.arg, c.want)
 			}
 		}
-		if _, err := buf.DispatchBF16(ctx, nil, nil, nil); !errors.Is(err, ErrDType) {
+		_, err := buf.DispatchBF16(ctx, nil, nil, nil)
+		if !errors.Is(err, ErrDType) || errors.As(err, new(*ErrPoisoned)) == fromOpen(buf) {
 			t.Error(err)
 		}
 	})

@@ -3,6 +3,7 @@ package ep
 import (
 	"context"
 	"fmt"
+	"iter"
 	"math"
 	"math/rand/v2"
 	"slices"
@@ -178,27 +179,25 @@ func mustPlace(t testing.TB, experts, ranks, replicas int) *route.Placement {
 	return p
 }
 
-// steps runs n steps on all ranks of w, with the batches that in supplies. It returns the results by step and rank. A killed rank's results
-// are nil from its death on.
-func (w *world) steps(t tester, cfg Config, n int, in func(rank, step int) batch) [][]*result {
-	res := make([][]*result, n)
-	for i := range res {
-		res[i] = make([]*result, w.n)
+// steps runs n steps on all ranks of w, with the batches that in supplies. It yields the results by step and rank, for New and for Open.
+// A killed rank's results are nil from its death on.
+func (w *world) steps(t tester, cfg Config, n int, in func(rank, step int) batch) iter.Seq[[][]*result] {
+	return func(yield func([][]*result) bool) {
+		for run := range w.runners() {
+			res := make([][]*result, n)
+			for i := range res {
+				res[i] = make([]*result, w.n)
+			}
+			run.withBuffers(t, cfg, func(ctx context.Context, buf *Buffer) {
+				for i := range n {
+					res[i][buf.rank] = step(ctx, buf, in(buf.rank, i))
+				}
+			})
+			if !yield(res) {
+				return
+			}
+		}
 	}
-	view := w.views[w.version]
-	w.each(t, view.Slots(), func(ctx context.Context, g *fakeGroup) {
-		buf, err := Open(ctx, g, cfg)
-		if err != nil {
-			panic(err)
-		}
-		for i := range n {
-			res[i][g.rank] = step(ctx, buf, in(g.rank, i))
-		}
-		if err := buf.Close(ctx); err != nil {
-			panic(err)
-		}
-	})
-	return res
 }
 
 // agree checks that all ranks that returned from a step report the same, and that epochs grow.

@@ -178,7 +178,7 @@ func TestCorruptDispatchPart(t *testing.T) {
 		}
 		return part
 	}
-	all(t, w, cfg, func(ctx context.Context, buf *Buffer) {
+	allFromOpen(t, w, cfg, func(ctx context.Context, buf *Buffer) {
 		b := randomBatch(8, uint64(buf.rank), 0, &cfg, 4)
 		copy(b.experts, []int32{0, 1, 2, 3})
 		for i := range b.weights {
@@ -205,7 +205,7 @@ func TestCorruptCombinePart(t *testing.T) {
 		}
 		return part
 	}
-	all(t, w, cfg, func(ctx context.Context, buf *Buffer) {
+	allFromOpen(t, w, cfg, func(ctx context.Context, buf *Buffer) {
 		b := randomBatch(8, uint64(buf.rank), 0, &cfg, 4)
 		r := step(ctx, buf, b)
 		var c *ErrCorrupt
@@ -230,7 +230,7 @@ func TestPartOfAnotherVersion(t *testing.T) {
 		}
 		return part
 	}
-	all(t, w, cfg, func(ctx context.Context, buf *Buffer) {
+	allFromOpen(t, w, cfg, func(ctx context.Context, buf *Buffer) {
 		r := step(ctx, buf, randomBatch(8, uint64(buf.rank), 0, &cfg, 4))
 		var m *ErrMismatch
 		if !errors.As(r.err, &m) || *m != (ErrMismatch{Rank: 1, Field: "version", Theirs: 0, Want: 1}) {
@@ -247,7 +247,7 @@ func TestBF16(t *testing.T) {
 	for _, unaligned := range []bool{false, true} {
 		w := newWorld(3, cfg.SlotBytes(3))
 		w.unaligned = unaligned
-		all(t, w, cfg, func(ctx context.Context, buf *Buffer) {
+		allFromOpen(t, w, cfg, func(ctx context.Context, buf *Buffer) {
 			r := rand.New(rand.NewPCG(3, uint64(buf.rank)))
 			x, ids, ws := make([]uint16, 6*7), make([]int32, 6*3), make([]float32, 6*3)
 			for i := range x {
