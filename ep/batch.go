@@ -92,9 +92,8 @@ func (r *Routing) sentBy(rank int) []entry {
 
 // Routing returns the routing of this step, for Batch.Routing. It is nil before Recv, and if the step has failed.
 func (h Handle) Routing() *Routing {
-	lock := h.enter()
+	s, lock, _ := h.enter()
 	defer lock.leave()
-	s := h.peek()
 	if s == nil || s.state < stateReceived || s.err != nil {
 		return nil
 	}

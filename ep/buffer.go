@@ -33,16 +33,14 @@
 package ep
 
 import (
+	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
 
-	"github.com/serry-project/serry/ep/internal/risk"
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/base/epport"
-	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/pg"
 )
 
 // Buffer runs the steps of one layer shape over a group. All ranks must start the same steps in the same order. Only one goroutine
@@ -59,85 +57,67 @@ type Buffer struct {
 	residents  []int   // this rank's experts, ascending
 	local      []int32 // for each expert, its index in residents, or -1 if this rank does not hold it
 
-	table      route.Table // routes this rank's tokens; it was computed for the fields version and active
-	tableValid bool
-	version    uint64
-	active     route.Ranks
-	missing    int // the number of experts that no rank in active holds
-	atRisk     risk.Experts
+	routes routes
+	loader loader
+	layer  int // one more than the argument of SetLayer
+}
 
+// routes holds the tables that route this rank's tokens in one version of the group.
+type routes struct {
+	valid       bool
+	version     uint64
+	active      route.Ranks
+	table       route.Table
 	detourTable route.Table // like table, but with the placement's Shares, if it has any
-
-	weightsName string // the name of the last LoadExperts, or ""
-	layer       int    // one more than the argument of SetLayer
+	exposure    exposure
 }
 
 // bufferCore is the state that a Buffer shares with the Buffers derived from it: the group, the memory and the steps in flight. Sharing
 // it gives all their steps one order. It belongs to the goroutine that is calling one of these Buffers, and between calls to the progress
 // goroutine.
 type bufferCore struct {
-	g              Group
-	private        *privateGroup // the same group as g, if the Buffer is from New; otherwise nil
-	progress       *progress     // nil if private is
-	mem            sharedMemory
-	inPlaceReaders route.Ranks // the ranks whose headers have shown that they can read rows from this rank's memory
-	rank           int
-	stagingBytes   int
-	onGPUs         *gpus
-	peerReads      peerReads
-	locator        gpu.Locator  // for one call at a time
-	inheritance    *inheritance // nil if the Buffer is from Open
-	coverage       coverage
-	risk           riskReporter
-	topology       topology
-	detours        detours
-	positions      positions
-	holders        *holders
-	work           epport.WorkMeter // nil if the group has none
+	backend  backend
+	limits   limits
+	group    *pg.Group // the one that runs the dispatches; nil if the Group is the caller's own implementation
+	rank     int
+	progress *progress
+	steps    stepList
+	closed   bool
 
-	steps          []*stepState
-	live           []*stepState // the steps between StartDispatch and Release, oldest first
-	unreportedLoss error        // a loss that ended a step whose handle was already released; the next StartDispatch returns it
-	reportedEpoch  uint64       // epoch of the last loss that was returned to the caller
-	started        uint32       // number of steps started
-	closed         bool
+	mem         *memory
+	metrics     metrics
+	inheritance *inheritance // nil if the Buffer is from Open
+	topology    topology
+	detours     detours
+	positions   positions
+	holders     *holders
 }
 
-func newBuffer(g Group, cfg Config) (*Buffer, error) {
-	b := &Buffer{bufferCore: &bufferCore{g: g, mem: memoryOf(g), rank: g.Rank(), stagingBytes: g.SlotBytes(), coverage: coverage{port: portBehind(g)}}}
-	if err := cfg.Validate(g.Size()); err != nil {
+// useGroup connects c to the process group that runs its dispatches.
+func (c *bufferCore) useGroup(g *pg.Group) {
+	port := g.Internal(portKey)
+	c.group, c.holders, c.metrics = g, new(holders), metrics{group: g, work: port.Work()}
+	c.positions.iteration, _, _ = port.Place()
+	port.SetNeeds(c.holders.needs)
+}
+
+// newBuffer returns the first Buffer of c.
+func (c *bufferCore) newBuffer(cfg Config) (*Buffer, error) {
+	if err := cfg.Validate(c.backend.Size()); err != nil {
 		return nil, err
 	}
-	if port := portBehind(g); port != nil {
-		b.work, b.holders, b.positions.port = port.Work(), new(holders), port
-		b.positions.iteration, _, _ = port.Place()
-		port.SetNeeds(b.holders.needs)
+	if _, err := c.needsNew("the policy Continue"); err != nil && cfg.Policy == Continue {
+		return nil, err
 	}
-	b.private, _ = g.(*privateGroup)
-	if b.private != nil {
-		b.inPlaceReaders = route.All(route.MaxRanks)
-		b.private.combine.port.SetNeeds(b.holders.needs)
-		b.startServing()
-	} else if cfg.Policy == Continue {
-		return nil, errors.New("ep: the policy Continue needs a Buffer from New")
+	if cfg.Handles > c.limits.depth {
+		return nil, fmt.Errorf("ep: Handles is %d, the group's depth is %d", cfg.Handles, c.limits.depth)
 	}
-	b.topology = topology{options: optionsOf(g), private: b.private != nil}
-	n := g.Depth()
-	if cfg.Handles > n {
-		return nil, fmt.Errorf("ep: Handles is %d, the group's depth is %d", cfg.Handles, n)
-	}
-	if cfg.Handles > 0 {
-		n = cfg.Handles
-	}
+	b := &Buffer{bufferCore: c}
 	err := b.configure(cfg)
 	if err == nil {
 		err = loadKernels(&cfg)
 	}
-	b.steps, b.live = make([]*stepState, n), make([]*stepState, 0, n)
-	for i := range b.steps {
-		b.steps[i] = new(stepState)
-		b.steps[i].bind(b)
-	}
+	c.steps.init(b, cmp.Or(cfg.Handles, c.limits.depth))
 	return b, err
 }
 
@@ -160,21 +140,21 @@ func (b *Buffer) configure(cfg Config) error {
 func (b *Buffer) Derive(cfg Config) (*Buffer, error) {
 	b.progress.enter()
 	defer b.progress.leave()
-	switch {
-	case b.closed:
+	if b.closed {
 		return nil, ErrClosed
-	case b.private == nil:
-		return nil, errors.New("ep: Derive needs a Buffer from New")
+	}
+	if _, err := b.needsNew("Derive"); err != nil {
+		return nil, err
 	}
 	cfg.DType, cfg.Handles, cfg.Joining = cfg.dtype(), b.cfg.Handles, b.cfg.Joining
-	if err := cfg.Validate(b.g.Size()); err != nil {
+	if err := cfg.Validate(b.backend.Size()); err != nil {
 		return nil, err
 	}
 	if p := cfg.Placement; p != nil && p == b.cfg.Placement && cfg.Replicas != 0 && !cfg.toleratesAnyReplica() {
 		cfg.Placement = new(*p) // it is the default one, which cfg has only because it is a copy of b.Config()
 		cfg.Placement.Hosts = nil
 	}
-	cfg.placeByDefault(b.g)
+	b.placeByDefault(&cfg)
 	d := &Buffer{bufferCore: b.bufferCore}
 	if err := d.configure(cfg); err != nil {
 		return nil, err
@@ -186,28 +166,29 @@ func (b *Buffer) Derive(cfg Config) (*Buffer, error) {
 // applies to the Buffers that share its groups. The largest timeout among the ranks that have arrived counts. 0 restores the timeout
 // of the group.
 func (b *Buffer) SetTimeout(d time.Duration) error {
-	if b.private == nil || d < 0 {
+	p, err := b.needsNew("SetTimeout")
+	if err != nil || d < 0 {
 		return fmt.Errorf("ep: SetTimeout(%v) needs a Buffer from New and a timeout that is not negative", d)
 	}
-	b.private.dispatch.port.SetTimeout(d)
-	b.private.combine.port.SetTimeout(d)
+	p.dispatch.g.Internal(portKey).SetTimeout(d)
+	p.combine.g.Internal(portKey).SetTimeout(d)
 	return nil
 }
 
 // applyPlacement validates p and makes it the current placement.
 func (b *Buffer) applyPlacement(p *route.Placement) error {
-	size := b.g.Size()
+	size := b.backend.Size()
 	if err := b.cfg.checkPlacement(p, size); err != nil {
 		return err
 	}
-	if need := b.cfg.DispatchBytes(size); need > b.stagingBytes {
+	if need := b.cfg.DispatchBytes(size); need > b.limits.stagingBytes {
 		return fmt.Errorf("ep: the group's slot has %d bytes, a dispatch of %d tokens needs %d (Config.DispatchBytes)",
-			b.stagingBytes, b.cfg.MaxTokens, need)
+			b.limits.stagingBytes, b.cfg.MaxTokens, need)
 	}
-	maxRows := b.cfg.maxRows(size, b.stagingBytes)
+	maxRows := b.cfg.maxRows(size, b.limits.stagingBytes)
 	if want := b.cfg.MaxTokens * b.cfg.TopK; maxRows < want && b.cfg.MaxRows == 0 {
 		return fmt.Errorf("ep: the group's slot has %d bytes, enough for %d rows in combine, not for the %d of an even load"+
-			" (Config.SlotBytes; MaxRows allows it)", b.stagingBytes, maxRows, want)
+			" (Config.SlotBytes; MaxRows allows it)", b.limits.stagingBytes, maxRows, want)
 	}
 	b.maxRows, b.size = maxRows, size
 	b.cfg.Placement, b.plDigest = p, p.Digest()
@@ -219,7 +200,7 @@ func (b *Buffer) applyPlacement(p *route.Placement) error {
 	for i, e := range b.residents {
 		b.local[e] = int32(i)
 	}
-	b.tableValid = false
+	b.routes.valid = false
 	return nil
 }
 
@@ -229,8 +210,8 @@ func (b *Buffer) applyPlacement(p *route.Placement) error {
 // rank's experts if they change.
 func (b *Buffer) SetPlacement(p *route.Placement) error {
 	err := b.switchPlacement(p)
-	if err == nil && b.weightsName != "" {
-		err = b.LoadExperts(b.weightsName) // without the lock, so that the steps in flight are served meanwhile
+	if err == nil && b.loader.name != "" {
+		err = b.LoadExperts(b.loader.name) // without the lock, so that the steps in flight are served meanwhile
 	}
 	return err
 }
@@ -243,13 +224,13 @@ func (b *Buffer) switchPlacement(p *route.Placement) error {
 		return ErrClosed
 	}
 	var old *Buffer
-	for _, s := range b.live {
+	for _, s := range b.steps.live {
 		if s.b != b {
 			continue
 		}
 		if old == nil {
 			old = new(*b)
-			b.table, b.detourTable, b.tableValid = route.Table{}, route.Table{}, false
+			b.routes = routes{}
 		}
 		s.bind(old)
 	}
@@ -268,141 +249,26 @@ func (b *Buffer) Experts() []int { return slices.Clone(b.residents) }
 
 // Active returns the active ranks and the version of the group that the next step will use. Ranks learn of a loss at different
 // times, so use Report.Active for a decision that all ranks must make alike.
-func (b *Buffer) Active() (route.Ranks, uint64) { return b.g.Active() }
+func (b *Buffer) Active() (route.Ranks, uint64) { return b.backend.Active() }
 
 // Lost lists the experts that no active rank holds.
 func (b *Buffer) Lost() []int {
-	active, _ := b.g.Active()
+	active, _ := b.backend.Active()
 	return b.cfg.Placement.Lost(active)
 }
 
 // updateTable recomputes the routing table if the version, the active ranks or the placement have changed.
 func (b *Buffer) updateTable(active route.Ranks, version uint64) {
-	if !b.tableValid || b.version != version || b.active != active {
-		b.table.Reset(withoutShares(b.cfg.Placement), active, b.rank)
-		if b.cfg.Placement.Shares != nil {
-			b.detourTable.Reset(b.cfg.Placement, active, b.rank)
+	r, p := &b.routes, b.cfg.Placement
+	if !r.valid || r.version != version || r.active != active {
+		r.table.Reset(withoutShares(p), active, b.rank)
+		if p.Shares != nil {
+			r.detourTable.Reset(p, active, b.rank)
 		}
-		b.version, b.active, b.tableValid = version, active, true
-		b.atRisk = b.risk.examine(b.coverage.port, b.cfg.Placement, version)
-		if !b.cfg.Quiet {
-			b.missing = b.coverage.examine(b.cfg.Placement, active)
-		}
+		r.version, r.active, r.valid = version, active, true
+		r.exposure = b.metrics.examine(&b.cfg, active, version)
 	}
-	b.coverage.count(b.missing)
-	b.risk.count(b.coverage.port, b.atRisk)
-}
-
-// freeStep returns a stepState that is not in use, or nil.
-func (b *Buffer) freeStep() *stepState {
-	for _, s := range b.steps {
-		if s.state == stateFree {
-			return s
-		}
-	}
-	return nil
-}
-
-func (b *Buffer) release(s *stepState) {
-	if i := slices.Index(b.live, s); i >= 0 {
-		b.live = slices.Delete(b.live, i, i+1)
-	}
-	s.reset()
-}
-
-// undecided counts the steps without an outcome.
-func (b *Buffer) undecided() (n int) {
-	for _, s := range b.live {
-		if s.undecided() {
-			n++
-		}
-	}
-	return n
-}
-
-// driveAbandoned advances the steps whose handles were released before their combine. The peers still wait for that combine, so this rank
-// sends a poisoned one. If wait is set, it also waits for the outcome of each such step, provided that all older steps have theirs.
-func (b *Buffer) driveAbandoned(ctx context.Context, wait bool) error {
-	older := true // all older steps have an outcome
-	for i := 0; i < len(b.live); {
-		s := b.live[i]
-		if !s.abandoned {
-			older = older && !s.undecided()
-			i++
-			continue
-		}
-		err := s.combineWithoutResults(ctx)
-		if err == nil && older && wait {
-			err = s.collect(ctx)
-		}
-		switch {
-		case !s.undecided():
-			b.freeAbandoned(s)
-		case err != nil:
-			return err
-		default:
-			older = false
-			i++
-		}
-	}
-	return nil
-}
-
-// finishAbandoned waits for the outcomes of the abandoned steps, so that they do not keep a Boundary from admitting
-// a rank. The Buffer's next call reports an error.
-func (b *Buffer) finishAbandoned(ctx context.Context) {
-	if b.progress.callers.Load() > 0 { // another goroutine is in a step, which the Boundary will report
-		return
-	}
-	b.progress.enter()
-	defer b.progress.leave()
-	_ = b.driveAbandoned(ctx, true)
-}
-
-// freeAbandoned frees an abandoned step whose outcome is known. If the outcome is a loss that the caller has not seen, the next
-// StartDispatch returns that loss.
-func (b *Buffer) freeAbandoned(s *stepState) {
-	if v := lossVersion(s.err); v > b.reportedEpoch {
-		b.unreportedLoss = s.err
-	}
-	b.release(s)
-}
-
-// collect waits, oldest first, for the outcomes of all steps up to and including s. It fails with ErrOutOfStep if an earlier step
-// has not started its combine.
-func (b *Buffer) collect(ctx context.Context, s *stepState) error {
-	for i := 0; i < len(b.live); {
-		l := b.live[i]
-		if l == s {
-			return s.collect(ctx)
-		}
-		if l.undecided() {
-			if l.abandoned {
-				if err := l.combineWithoutResults(ctx); err != nil && l.undecided() {
-					return err
-				}
-			}
-			if l.undecided() && l.state != stateCombining {
-				return fmt.Errorf("%w: an earlier step has not been combined", ErrOutOfStep)
-			}
-			if err := l.collect(ctx); err != nil && l.undecided() {
-				return err
-			}
-			if s.err != nil { // a loss in an earlier step ends the later ones too
-				err := s.err
-				if l.abandoned {
-					b.release(l)
-				}
-				return err
-			}
-		}
-		if l.abandoned {
-			b.freeAbandoned(l)
-		} else {
-			i++
-		}
-	}
-	return s.collect(ctx) // not reached, because s is in b.live
+	b.metrics.count(r.exposure)
 }
 
 // Close frees the Buffer's memory on this rank. The process group stays open.
@@ -418,30 +284,11 @@ func (b *Buffer) Close(ctx context.Context) error {
 	if b.closed {
 		return nil
 	}
-	b.coverage.count(0)
-	b.risk.count(b.coverage.port, risk.Experts{})
-	if b.private != nil {
-		b.closed, b.steps = true, nil
-		if b.onGPUs != nil {
-			defer b.onGPUs.close()
-		}
-		return b.private.close(ctx, func() {
-			for len(b.live) > 0 {
-				b.release(b.live[0])
-			}
-		})
-	}
-	for _, s := range slices.Clone(b.live) {
-		if !s.abandoned {
-			Handle{s, s.gen}.Release()
-		}
-	}
 	b.closed = true
-	err := b.driveAbandoned(ctx, true)
-	b.steps = nil
-	if port := portBehind(b.g); port != nil {
-		port.Drain(ctx)
-	}
+	b.metrics.count(exposure{})
+	err := b.backend.close(ctx)
+	b.steps.all = nil
+	b.mem.close()
 	return err
 }
 
@@ -449,45 +296,6 @@ func (b *Buffer) Close(ctx context.Context) error {
 func (b *Buffer) underPolicy(loss *RankLost, err error) error {
 	if b.cfg.Policy == Rerun {
 		return &ErrRerun{Epoch: loss.Epoch, Lost: loss.Lost, Err: err}
-	}
-	return err
-}
-
-// lossVersion returns the epoch of the loss that err reports, or 0 if it reports none.
-func lossVersion(err error) uint64 {
-	var rl *RankLost
-	if errors.As(err, &rl) { // this also finds the RankLost inside an *ErrRerun
-		return rl.Epoch
-	}
-	return 0
-}
-
-// onGroupError translates an error that the group returned for step s, and ends the steps that the error affects. s is nil if the
-// error came from StartPair.
-func (b *Buffer) onGroupError(ctx context.Context, s *stepState, err error) error {
-	var rl *RankLost
-	switch {
-	case errors.As(err, &rl):
-		err = b.underPolicy(rl, err)
-		if s == nil || !s.abandoned {
-			b.unreportedLoss, b.reportedEpoch = nil, max(b.reportedEpoch, rl.Epoch)
-		}
-		after := false
-		for _, l := range b.live {
-			after = after || l == s
-			if after && l.version == s.version && l.undecided() { // these steps come after the cut
-				l.end(err)
-			}
-		}
-	case ctx.Err() != nil && errors.Is(err, ctx.Err()):
-		// Only this wait has ended, and the step is still valid. The caller may repeat the call.
-	case errors.Is(err, ErrMoved):
-		err = fmt.Errorf("%w (%w)", ErrStale, err)
-		fallthrough
-	default:
-		if s != nil {
-			s.end(err)
-		}
 	}
 	return err
 }

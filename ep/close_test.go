@@ -174,9 +174,9 @@ func FuzzParseLegacy(f *testing.F) {
 	f.Add(newInheritance(&Buffer{cfg: Config{Placement: p}}, inherited{attached: []byte("state")}).encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if x, err := parseInheritance(b); err == nil {
-			again, err := parseInheritance(newInheritance(&Buffer{cfg: Config{Placement: x.placement}}, x).encode())
+			again, err := parseInheritance(newInheritance(&Buffer{cfg: Config{Placement: x.Placement}}, x).encode())
 			require.NoError(t, err)
-			require.Equal(t, x.placement, again.placement)
+			require.Equal(t, x.Placement, again.Placement)
 			require.Equal(t, x.attached, again.attached)
 		}
 	})

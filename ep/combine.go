@@ -4,9 +4,9 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/serry-project/serry/ep/internal/ranges"
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/base/faultpoint"
+	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
 // Combine calls StartCombine and then Result.
@@ -36,10 +36,8 @@ func (b *Buffer) CombineTensor(ctx context.Context, h Handle, y Tensor, weights 
 // combineHalf is the Exchange of a step's combine: it sends the experts' results to their sources, and sums those that come back. After a
 // loss it is planned again over the survivors.
 type combineHalf struct {
-	Exchange
-	step      *stepState
+	stepHalf
 	survivors route.Ranks // the ranks of the dispatch that also take part in the combine
-	inPlace   route.Ranks // the ranks that read results straight from this rank's memory
 	relay     combineRelay
 	begun     bool // see stepState.beginCombine
 }
@@ -47,7 +45,8 @@ type combineHalf struct {
 func (c *combineHalf) bind(s *stepState) {
 	c.step = s
 	c.relay.bind(s)
-	c.Exchange = Exchange{Sizes: make([]int, s.b.size), Fill: c.fill, Take: c.take, Digest: digestCombine, fetch: c.fetchResults, replan: c.planAgain}
+	c.Exchange = Exchange{Sizes: make([]int, s.b.size), Fill: c.fill, Take: c.take, Digest: digestCombine}
+	c.fetch, c.replan = c.fetchResults, c.planAgain
 }
 
 func (c *combineHalf) reset() {
@@ -55,7 +54,50 @@ func (c *combineHalf) reset() {
 	c.relay.reset()
 }
 
-// planAgain implements Exchange.replan.
+// accept checks the arguments of a combine, and keeps its results and weights. It reports whether the combine can start.
+func (c *combineHalf) accept(ctx context.Context, y Tensor, weights []float32, experts []int64) (accepted bool, err error) {
+	s := c.step
+	if gpu.Loaded() && s.state == stateReceived && !s.poisoned() {
+		if err := s.where.results(y, weights, experts); err != nil {
+			return false, err
+		}
+	}
+	if err := c.checkResults(y, weights); err != nil || s.poisoned() {
+		return err == nil, err
+	}
+	accepted, err = s.rows.keep(ctx, y.Data, weights, experts)
+	if accepted && weights != nil && s.b.cfg.Layout != PerRank {
+		s.out.weights, s.out.weighted = grow(s.out.weights, len(weights)), true
+		if !s.where.weightsOnGPU {
+			copy(s.out.weights, weights)
+		}
+	}
+	return accepted, err
+}
+
+// checkResults validates the arguments of a combine.
+func (c *combineHalf) checkResults(y Tensor, weights []float32) error {
+	s, entries := c.step, len(c.step.out.experts)
+	switch {
+	case y.DType != s.form.dtype && (y.DType != 0 || len(y.Data) > 0):
+		return s.b.wrongType("y", y.DType, s.form.dtype)
+	case s.state != stateReceived:
+		return ErrOutOfStep
+	case s.poisoned():
+	case len(y.Data) != s.in.rows*s.form.rowBytes():
+		return &ErrShape{Arg: "y", Len: len(y.Data) / s.form.dtype.Size(), Want: s.in.rows * s.form.hidden}
+	case s.b.cfg.Layout == PerRank && len(weights) > 0:
+		return fmt.Errorf("%w: the layout PerRank takes weights at dispatch only, and its combine is a plain sum", &ErrShape{Arg: "weights", Len: len(weights)})
+	case s.b.cfg.Layout == PerRank || weights == nil && s.out.weighted:
+	case weights == nil:
+		return fmt.Errorf("%w: give them in Batch.Weights or to combine", &ErrShape{Arg: "weights", Want: entries})
+	case len(weights) != entries:
+		return &ErrShape{Arg: "weights", Len: len(weights), Want: entries}
+	}
+	return nil
+}
+
+// planAgain implements queuedExchange.replan.
 func (c *combineHalf) planAgain(active route.Ranks, _ uint64, cause error) bool {
 	if cause != nil && !c.step.poisonIfOutOfMemory(cause) {
 		return false
@@ -67,13 +109,11 @@ func (c *combineHalf) planAgain(active route.Ranks, _ uint64, cause error) bool 
 // plan computes the size of the combine part for each rank of the step that is still active.
 func (c *combineHalf) plan(active route.Ranks) {
 	s := c.step
-	c.survivors, c.inPlace, s.gpu.queued = s.active.And(active), route.Ranks{}, false
+	c.survivors, c.inPlace = s.active.And(active), route.Ranks{}
 	if s.out.returning != nil && c.survivors != s.active {
 		s.out.returning = s.hosts.Among(c.survivors)
 	}
-	if err := c.relay.plan(); err != nil {
-		s.setLocalErr(err, ReasonMemory, 0, 0)
-	}
+	s.rows.sizeResults(c.Sizes)
 	for r := range c.Sizes {
 		switch {
 		case !c.survivors.Has(r):
@@ -81,26 +121,10 @@ func (c *combineHalf) plan(active route.Ranks) {
 		case s.poisoned():
 			c.Sizes[r] = s.poisonBytes()
 		default:
-			c.Sizes[r] = c.chooseForm(r) + c.relay.trailerBytes(r)
+			c.Sizes[r] += c.relay.trailerBytes(r)
 		}
 	}
 	c.Version = s.version
-}
-
-// chooseForm decides whether rank r reads its results in place, and returns the size of its part without the trailer.
-func (c *combineHalf) chooseForm(r int) int {
-	s, src := c.step, &c.step.in.sources[r]
-	inline, shared := combinePart(src.rows, s.form.rowBytes()), sharedCombinePart(src.spans.to-src.spans.from)
-	switch {
-	case s.b.cfg.GPU:
-		return gpuCombinePart
-	case c.relay.summed(r):
-		return c.relay.partBytes(r)
-	case s.b.readsInPlace(r, s.b.mem.combine, inline, shared):
-		c.inPlace.Add(r)
-		return shared
-	}
-	return inline
 }
 
 // fill writes the combine part for rank r. The part either refers to the results for r's rows, or contains them in the order
@@ -108,11 +132,11 @@ func (c *combineHalf) chooseForm(r int) int {
 func (c *combineHalf) fill(r int, dst []byte) {
 	s := c.step
 	faultpoint.Hit(faultpoint.EPCombineEncode)
-	s.b.fetchWith(s.b.mem.combine, c.fetch)
+	c.announceFetch(s.b.mem.combine)
 	if len(dst) == 0 { // r was lost before the dispatch, so it has no rows here; this combine will be repeated without r
 		return
 	}
-	h := s.header(halfCombine)
+	h := c.header(halfCombine)
 	if s.poisoned() {
 		s.putPoison(&h, dst)
 		return
@@ -120,27 +144,9 @@ func (c *combineHalf) fill(r int, dst []byte) {
 	if s.form.mark {
 		h.flags |= flagMarked
 	}
-	src, rest := &s.in.sources[r], c.relay.putTrailer(r, dst)[headerBytes:]
-	h.entries, h.rows = uint32(src.rows), uint32(src.rows)
-	if c.relay.summed(r) {
-		c.relay.fill(r, &h, rest)
-	} else if s.b.cfg.GPU {
-		s.offer(s.b.mem.combine, rest, s.gpu.pack(r))
-	} else if c.inPlace.Has(r) {
-		spans := s.in.spans[src.spans.from:src.spans.to]
-		h.flags, h.entries = h.flags|flagShared, uint32(len(spans))
-		rest = rest[lend(s.b.mem.combine, r, s.in.results, rest):]
-		size, remote := s.form.rowBytes(), onAnotherHost(s.b.mem.combine, r)
-		for i, sp := range spans {
-			sp.put(rest[i*spanBytes:])
-			if remote {
-				s.b.mem.combine.Send(r, s.in.results.data[int(sp.first)*size:][:int(sp.count)*size])
-			}
-		}
-		clear(rest[len(spans)*spanBytes:])
-	} else {
-		clear(rest[ranges.Pack(rest, s.in.results.data, s.form.rowBytes(), s.in.moves[src.moves.from:src.moves.to]):])
-	}
+	rows := uint32(s.in.sources[r].rows)
+	h.entries, h.rows = rows, rows
+	h = s.rows.putResults(r, h, dst)
 	h.put(dst)
 }
 
@@ -154,42 +160,58 @@ func (c *combineHalf) fetchResults(parts [][]byte) {
 	s.form.marked = false
 	s.sums.begin(true)
 	defer s.sums.end()
-	for r, part := range s.trimParts(parts) {
-		if !c.survivors.Has(r) || !s.b.cfg.GPU && !onAnotherHost(s.b.mem.combine, r) {
-			continue
-		}
-		var h header
-		if h.parse(part, &s.raw) != nil || h.half != halfCombine || h.version != s.version || h.poisoned() || !s.form.describes(&h) {
-			return
-		}
-		s.form.marked = s.form.marked || h.flags&flagMarked != 0
-		if s.sums.read(r, &h, c.relay.withoutTrailer(r, part)) != nil {
-			return
-		}
+	s.rows.fetchResults(c.trimParts(parts))
+}
+
+// resultFinder records where the result rows of one rank's part are. The part's sizes have been checked.
+type resultFinder func(r int, h header, part []byte) error
+
+// readEarly reads one part for fetchResults, and reports whether the others are still worth reading.
+func (c *combineHalf) readEarly(r int, part []byte, find resultFinder) bool {
+	s := c.step
+	if !c.survivors.Has(r) {
+		return true
 	}
-	if s.b.cfg.GPU {
-		s.resetTake()
-		s.queueReads()
+	var h header
+	if h.parse(part, &c.raw) != nil || h.half != halfCombine || h.version != s.version || h.poisoned() || !s.form.describes(&h) {
+		return false
+	}
+	return c.readPart(r, &h, part, find) == nil
+}
+
+func (c *combineHalf) readPart(r int, h *header, part []byte, find resultFinder) error {
+	s := c.step
+	s.form.marked = s.form.marked || h.flags&flagMarked != 0
+	part = c.relay.withoutTrailer(r, part)
+	if err := h.parseCombine(part, s.form.rowBytes(), s.out.expected(r)); err != nil {
+		return err
+	}
+	if h.onGPU() != s.b.cfg.GPU {
+		return errMemoryKind
+	}
+	return find(r, *h, part)
+}
+
+func (c *combineHalf) take(parts [][]byte) {
+	if s := c.step; !s.failedInDispatch && c.loss() == nil {
+		defer s.sums.end()
+		s.rows.takeResults(c.trimParts(parts))
 	}
 }
 
-// take locates the experts' results for this rank's tokens, and sums them without copying them first.
-func (c *combineHalf) take(parts [][]byte) {
+// read locates the experts' results for this rank's tokens, and reports whether they can be summed.
+func (c *combineHalf) read(parts [][]byte, find resultFinder) bool {
 	s := c.step
-	if s.failedInDispatch || c.loss() != nil || s.gpu.queued { // in the last case fetchResults has done all of this
-		return
-	}
 	s.resetTake()
 	s.form.marked = false
 	s.sums.begin(false)
-	defer s.sums.end()
 	var lowest header
-	for r, part := range s.trimParts(parts) {
+	for r, part := range parts {
 		if !c.survivors.Has(r) {
 			continue
 		}
 		var h header
-		err := h.parse(part, &s.raw)
+		err := h.parse(part, &c.raw)
 		switch {
 		case err != nil:
 		case h.half != halfCombine || h.version != s.version:
@@ -197,52 +219,50 @@ func (c *combineHalf) take(parts [][]byte) {
 		case h.poisoned():
 			p := h.poisonOf(int(h.rows), part)
 			p.everywhere, s.agreedErr = p.Reason == ReasonFailed && c.failedAlike(parts, p.text), p
-			return
+			return false
 		case lowest.half != 0 && h.hidden != lowest.hidden:
 			s.agreedErr = &ErrMismatch{Rank: r, Field: "Hidden", Theirs: uint64(h.hidden), Want: uint64(lowest.hidden)}
-			return
+			return false
 		case lowest.half != 0 && h.dtype != lowest.dtype:
 			s.agreedErr = &ErrMismatch{Rank: r, Field: "DType", Theirs: uint64(h.dtype), Want: uint64(lowest.dtype)}
-			return
+			return false
 		case !s.form.describes(&h): // the sender expects results of another size or type; the part from this rank to itself reveals that mismatch
 			lowest = h
 		case s.localErr == nil:
-			lowest, s.form.marked = h, s.form.marked || h.flags&flagMarked != 0
-			err = s.sums.read(r, &h, c.relay.withoutTrailer(r, part))
+			lowest = h
+			err = c.readPart(r, &h, part, find)
 		}
 		if err != nil {
 			s.setTakeErr(&ErrCorrupt{Rank: r, Why: err.Error()}, ReasonCorrupt, 0, 0)
 		}
 	}
-	if s.localErr == nil {
-		c.sumResults()
-	}
+	return s.localErr == nil
 }
 
-// sumResults sums the results of the surviving ranks, once they are located, and reports whether it could. On a GPU it only lists the terms.
-func (c *combineHalf) sumResults() bool {
+// markLost marks the entries whose ranks were lost after the dispatch.
+func (c *combineHalf) markLost() {
 	s := c.step
 	if c.survivors != s.active {
 		s.out.markLost(s.active.Minus(c.survivors))
 	}
-	if err := s.fetchWeights(); err != nil {
-		s.setTakeErr(err, ReasonMemory, 0, 0)
-		return false
-	}
+}
+
+// listTerms lists the located results that make up each sum, and reports whether it could.
+func (c *combineHalf) listTerms() bool {
+	s := c.step
 	s.out.applySkip()
-	if err := s.sums.sum(); err != nil {
+	err := s.sums.listTerms()
+	if err != nil {
 		s.setTakeErr(err, ReasonCorrupt, 0, 0)
-		return false
 	}
-	return true
+	return err == nil
 }
 
 // failedAlike reports whether every rank has called Fail with the same error text.
 func (c *combineHalf) failedAlike(parts [][]byte, text string) bool {
-	s := c.step
 	for r := c.survivors.Next(0); r >= 0; r = c.survivors.Next(r + 1) {
 		var h header
-		if h.parse(parts[r], &s.raw) != nil || !h.poisoned() || h.reason != ReasonFailed || h.poisonOf(r, parts[r]).text != text {
+		if h.parse(parts[r], &c.raw) != nil || !h.poisoned() || h.reason != ReasonFailed || h.poisonOf(r, parts[r]).text != text {
 			return false
 		}
 	}
@@ -250,8 +270,7 @@ func (c *combineHalf) failedAlike(parts [][]byte, text string) bool {
 }
 
 // loss returns an error if ranks were lost during the step and the policy does not allow it to finish without them. It depends only on
-// agreed facts, so all survivors get the same error. It matters only for a Buffer from New; with one from Open, the group reports the loss
-// earlier.
+// agreed facts, so all survivors get the same error.
 func (c *combineHalf) loss() error {
 	s := c.step
 	lost := s.active.Minus(c.survivors)

@@ -4,8 +4,6 @@ import (
 	"fmt"
 
 	"github.com/serry-project/serry/ep/internal/relay"
-	"github.com/serry-project/serry/internal/base/faultpoint"
-	"github.com/serry-project/serry/internal/compute/blocks"
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
@@ -21,14 +19,8 @@ type combineRelay struct {
 	trailers []int        // by rank: the size of the trailer in this rank's part for it
 	sums     rowMemory    // the sums for this rank's sources, source after source
 
-	mates   []mateResults // scratch, for each rank of this host
-	terms   sumList
-	prepare func(parts [][]byte) (done bool, err error) // addResults
-
-	// These are used only for GPU memory.
-	copies rowMemory // the results of the host's other ranks
-	room   []byte    // the part of copies that is not assigned yet
-	listed bool      // terms is complete, and the copies have been started
+	mates []mateResults // scratch, for each rank of this host
+	terms sumList
 }
 
 // mateResults is the rest of one rank's trailer, and of its results for one source.
@@ -39,21 +31,21 @@ type mateResults struct {
 }
 
 func (x *combineRelay) bind(s *stepState) {
-	x.step, x.via, x.trailers, x.prepare = s, make([]int, s.b.size), make([]int, s.b.size), x.addResults
+	x.step, x.via, x.trailers = s, make([]int, s.b.size), make([]int, s.b.size)
 }
 
 func (x *combineRelay) reset() {
 	x.hosts = nil
 	x.sums.put()
-	x.copies.put()
 }
 
-// plan chooses the relays among the survivors, and allocates the memory for this rank's duty.
-func (x *combineRelay) plan() error {
-	s, rows := x.step, 0
+// plan chooses the relays among the survivors, and returns how many rows this rank must sum. ok is false if it
+// has no part in host sums.
+func (x *combineRelay) plan() (rows int, ok bool) {
+	s := x.step
 	x.hosts = nil
 	if s.poisoned() || s.out.returning == nil || !s.disp.relay.used {
-		return nil
+		return 0, false
 	}
 	x.hosts = s.out.returning
 	clear(x.trailers)
@@ -69,10 +61,7 @@ func (x *combineRelay) plan() error {
 			rows += src.held
 		}
 	}
-	if s.b.cfg.GPU {
-		return x.reserveOnGPU(rows)
-	}
-	return x.sums.alloc(s.b.mem.combine, blocks.Relayed, rows*s.form.rowBytes())
+	return rows, true
 }
 
 // summed reports whether the results for a source go through a relay.
@@ -91,8 +80,9 @@ func (x *combineRelay) trailerBytes(r int) int {
 	return x.trailers[r]
 }
 
-// putTrailer describes this rank's results to the relay r, and returns the part without that trailer.
-func (x *combineRelay) putTrailer(r int, part []byte) []byte {
+// putTrailer describes this rank's results to the relay r, and returns the part without that trailer. offer
+// writes the location of the results for one source.
+func (x *combineRelay) putTrailer(r int, part []byte, offer func(source int, location []byte)) []byte {
 	s, at := x.step, len(part)-x.trailerBytes(r)
 	trailer := part[at:]
 	clear(trailer)
@@ -102,7 +92,7 @@ func (x *combineRelay) putTrailer(r int, part []byte) []byte {
 		}
 		src := &s.in.sources[source]
 		if src.rows > 0 {
-			x.offerResults(source, trailer)
+			offer(source, trailer)
 		}
 		for _, m := range s.in.moves[src.moves.from:src.moves.to] {
 			for row := m.From; row < m.From+m.Count; row++ {
@@ -116,72 +106,30 @@ func (x *combineRelay) putTrailer(r int, part []byte) []byte {
 
 // withoutTrailer returns the part of rank r without the trailer that it has for this rank.
 func (x *combineRelay) withoutTrailer(r int, part []byte) []byte {
-	if !x.step.sameHost(r) {
+	if !x.step.comb.sameHost(r) {
 		return part
 	}
 	return part[:max(len(part)-x.trailerBytes(x.step.b.rank), 0)]
 }
 
-// offerResults writes the location of this rank's results for a source. In the layout PerRank they are one range.
-func (x *combineRelay) offerResults(source int, location []byte) {
+// sumsFor begins the part for a source whose results are summed. Only its relay sends rows, and only when add has computed
+// them. On that rank, it returns their place in x.sums.
+func (x *combineRelay) sumsFor(source int, h *header, dst []byte, add func(parts [][]byte) (bool, error)) (sums span, ok bool) {
 	s := x.step
-	if s.b.cfg.GPU {
-		s.offer(s.b.mem.combine, location, s.gpu.pack(source))
-		return
-	}
-	first := s.in.spans[s.in.sources[source].spans.from].first
-	s.b.mem.combine.Lend(s.in.results.block)
-	putOffset(location, s.in.results.block.Offset+int(first)*s.form.rowBytes())
-}
-
-// fill writes the part for a source whose results are summed. Only its relay sends rows, and only when addResults has computed them.
-func (x *combineRelay) fill(source int, h *header, dst []byte) {
-	s, mem, at := x.step, x.step.b.mem.combine, 0
 	h.entries, h.rows = 0, 0
 	clear(dst)
 	if !x.serves(source) {
-		return
+		return sums, false
 	}
 	for r := range source {
 		if x.serves(r) {
-			at += s.in.sources[r].held
+			sums.first += uint32(s.in.sources[r].held)
 		}
 	}
-	rows, size := s.in.sources[source].held, s.form.rowBytes()
-	mem.BeforeSend(x.prepare)
-	h.rows = uint32(rows)
-	if s.b.cfg.GPU {
-		s.offer(mem, dst, x.sums.data[at*size:][:rows*size])
-		return
-	}
-	h.flags, h.entries = h.flags|flagShared, 1
-	span{first: uint32(at), count: uint32(rows)}.put(dst[offsetBytes:])
-	mem.Lend(x.sums.block)
-	mem.AttachFor(source, x.sums.data)
-	mem.Send(source, x.sums.data[at*size:][:rows*size])
-}
-
-// partBytes returns the size of the part that fill writes.
-func (x *combineRelay) partBytes(source int) int {
-	if x.serves(source) {
-		return sharedCombinePart(1)
-	}
-	return combinePart(0, 0)
-}
-
-// addResults computes the sums, from the parts of this host's ranks. It is the callback of Blocks.BeforeSend.
-func (x *combineRelay) addResults(parts [][]byte) (done bool, err error) {
-	s := x.step
-	faultpoint.Hit(faultpoint.PullMid)
-	if s.b.cfg.GPU {
-		return x.addOnGPU(parts)
-	}
-	listed, err := x.listTerms(parts)
-	if listed {
-		x.terms.sum(x.sums.data, &s.form)
-	}
-	x.terms.forget()
-	return true, err
+	sums.count = uint32(s.in.sources[source].held)
+	h.rows = sums.count
+	s.b.mem.combine.BeforeSend(add)
+	return sums, true
 }
 
 // readTrailers finds the trailer of each rank of this host. valid is false if a header makes the step fail. All ranks see that header too,
@@ -191,7 +139,7 @@ func (x *combineRelay) readTrailers(parts [][]byte) (valid bool, err error) {
 	x.mates = x.mates[:0]
 	for _, r := range x.hosts.Members(x.hosts.Of(s.b.rank)) {
 		var h header
-		if err := h.parse(parts[r], &s.raw); err != nil {
+		if err := h.parse(parts[r], &s.comb.raw); err != nil {
 			return false, &ErrCorrupt{Rank: r, Why: err.Error()}
 		}
 		if h.poisoned() || !s.form.describes(&h) {
@@ -206,7 +154,8 @@ func (x *combineRelay) readTrailers(parts [][]byte) (valid bool, err error) {
 }
 
 // listTerms lists the results that make up each sum, in the order of their ranks. It reports whether there are sums to compute.
-func (x *combineRelay) listTerms(parts [][]byte) (listed bool, err error) {
+// find returns the n bytes of results that rank r has for a source.
+func (x *combineRelay) listTerms(parts [][]byte, find func(r, source int, location []byte, n int) ([]byte, error)) (listed bool, err error) {
 	defer func() { clear(x.mates) }()
 	if valid, err := x.readTrailers(parts); !valid {
 		return false, err
@@ -222,7 +171,7 @@ func (x *combineRelay) listTerms(parts [][]byte) (listed bool, err error) {
 		for i := range x.mates {
 			m := &x.mates[i]
 			m.tokens = m.trailer[locationBytes:resultsBytes(n)]
-			m.rows, err = x.findResults(ranks[i], source, m.trailer[:locationBytes], m.tokens.Len()*size)
+			m.rows, err = find(ranks[i], source, m.trailer[:locationBytes], m.tokens.Len()*size)
 			if err != nil {
 				return false, &ErrCorrupt{Rank: ranks[i], Why: err.Error()}
 			}
@@ -239,12 +188,4 @@ func (x *combineRelay) listTerms(parts [][]byte) (listed bool, err error) {
 		}
 	}
 	return true, nil
-}
-
-// findResults returns the n bytes of results that rank r has for a source.
-func (x *combineRelay) findResults(r, source int, location []byte, n int) ([]byte, error) {
-	if x.step.b.cfg.GPU {
-		return x.pullResults(r, source, location, n)
-	}
-	return sharedRows(x.step.b.mem.combine, r, getOffset(location), 0, uint64(n))
 }

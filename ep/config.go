@@ -218,12 +218,10 @@ func (c *Config) checkPlacement(p *route.Placement, ranks int) error {
 // DispatchBytes returns the most staging buffer space that the dispatch of MaxTokens tokens can need.
 //
 // Deprecated: Only [Open] needs sizes. Use [New].
-func (c *Config) DispatchBytes(ranks int) int { return c.dispatchBytes(ranks, c.MaxTokens) }
-
-func (c *Config) dispatchBytes(ranks, tokens int) int {
+func (c *Config) DispatchBytes(ranks int) int {
 	// In the worst case, every token goes to as many ranks as possible, and every part is rounded up.
 	f := c.format()
-	return ranks*(headerBytes+partAlign) + tokens*(c.TopK*entryBytes+min(c.TopK, ranks)*f.rowBytes())
+	return ranks*(headerBytes+partAlign) + c.MaxTokens*(c.TopK*entryBytes+min(c.TopK, ranks)*f.rowBytes())
 }
 
 // SlotBytes returns the staging buffer size with which no step can overflow, even if all entries of all ranks go to one rank. It grows
@@ -256,25 +254,11 @@ type field struct {
 const nFields = 16
 
 func (c *Config) fields() [nFields]field {
-	var renorm, combineOnly, onGPU, fp8, extra, placement uint64
-	if c.FP8 {
-		fp8 = 1
-	}
-	if c.RoundScales {
-		fp8 += 2
-	}
+	number := map[bool]uint64{true: 1}
+	var extra, placement uint64
 	extra = uint64(c.Encoding)
 	for _, n := range slices.Backward(c.Extra[:]) { // fold the sizes into one number, which is the size itself if there is only one tensor
 		extra = extra*1099511628211 + uint64(n)
-	}
-	if c.Renormalise {
-		renorm = 1
-	}
-	if c.CombineOnly {
-		combineOnly = 1
-	}
-	if c.GPU {
-		onGPU = 1
 	}
 	if c.Placement != nil {
 		placement = c.Placement.Digest()
@@ -287,14 +271,14 @@ func (c *Config) fields() [nFields]field {
 		{"MaxTokens", uint64(c.MaxTokens)},
 		{"Policy", uint64(c.Policy)},
 		{"Uncovered", uint64(c.Uncovered)},
-		{"Renormalise", renorm},
+		{"Renormalise", number[c.Renormalise]},
 		{"Layout", uint64(c.Layout)},
 		{"Align", uint64(c.align())},
 		{"MaxRows", uint64(c.MaxRows)},
-		{"FP8", fp8},
+		{"FP8", number[c.FP8] + 2*number[c.RoundScales]},
 		{"Extra", extra},
-		{"CombineOnly", combineOnly},
-		{"GPU", onGPU},
+		{"CombineOnly", number[c.CombineOnly]},
+		{"GPU", number[c.GPU]},
 		{"Placement", placement},
 	}
 }

@@ -33,11 +33,11 @@ func (b *Buffer) canOverflow() bool {
 	if c.Layout == Padded && c.blockRows(b.size) < tokens {
 		return true
 	}
-	limited := c.MaxRows > 0 || b.private == nil
+	limited := c.MaxRows > 0 || b.limits.fixed
 	return limited && (tokens == 0 || b.maxRows < tokens*c.TopK)
 }
 
-func (b *Buffer) repeatsOverflows() bool { return b.cfg.Policy == Rerun && b.private != nil }
+func (b *Buffer) repeatsOverflows() bool { return b.cfg.Policy == Rerun && !b.limits.fixed }
 
 // allowDetours decides whether a new step makes detours.
 func (b *Buffer) allowDetours(reused *Routing) bool {
@@ -59,9 +59,9 @@ func (b *Buffer) allowDetours(reused *Routing) bool {
 }
 
 func (b *Buffer) warnOfLimit(text string) {
-	if port := portBehind(b.g); port != nil && !b.detours.warned {
+	if !b.detours.warned {
 		b.detours.warned = true
-		port.Log().Warn(text)
+		b.metrics.warn(text)
 	}
 }
 
@@ -79,17 +79,17 @@ func (o *outbound) chooseTable() *route.Table {
 	b := o.b
 	switch {
 	case !o.detours:
-		return &b.table
+		return &b.routes.table
 	case b.cfg.MaxRows == 0 || !b.canOverflow():
-		return &b.detourTable
+		return &b.routes.detourTable
 	}
-	o.own.Blend(&b.table, &b.detourTable, o.experts, b.maxRows/b.active.Len())
+	o.own.Blend(&b.routes.table, &b.routes.detourTable, o.experts, b.maxRows/b.routes.active.Len())
 	return &o.own
 }
 
 // overflowReason returns the reason with which this rank fails a step that has brought it too many rows.
-func (s *stepState) overflowReason() Reason {
-	b := s.b
+func (d *dispatchHalf) overflowReason() Reason {
+	s, b := d.step, d.step.b
 	if b.cfg.Placement.Shares == nil || !b.repeatsOverflows() || s.out.reused != nil {
 		return ReasonOverflow
 	}
@@ -106,13 +106,14 @@ func (s *stepState) overflowReason() Reason {
 
 // awaitsRepeat reports whether detours have made this rank overflow. As with a loss, only Result reports that.
 // Until then the step must look like one without rows.
-func (s *stepState) awaitsRepeat() bool {
-	return s.agreedErr == nil && s.localErr != nil && s.reason == reasonDetours
+func (e *stepErrors) awaitsRepeat() bool {
+	return e.agreedErr == nil && e.localErr != nil && e.reason == reasonDetours
 }
 
 // keepPaddedShape gives empty blocks to a step that will be repeated, since the program still runs its experts.
-func (s *stepState) keepPaddedShape() {
-	if !s.awaitsRepeat() || s.b.cfg.Layout != Padded || s.b.cfg.GPU {
+func (p *hostRows) keepPaddedShape() {
+	s := p.step
+	if !s.awaitsRepeat() || s.b.cfg.Layout != Padded {
 		return
 	}
 	overflow := s.in.arrange()
@@ -127,10 +128,10 @@ var errDetours = errors.New("ep: routing around a slow rank gave a rank too many
 
 // repeatWithoutDetours returns the outcome of a step that has failed with reasonDetours. It has the form of a
 // loss of no rank, for which programs in all languages already repeat the step.
-func (s *stepState) repeatWithoutDetours() error {
-	s.b.detours.paused = detourPause
-	s.b.warnOfLimit("repeating a step, because routing around a slow rank exceeded MaxRows or BlockRows: " +
+func (b *Buffer) repeatWithoutDetours(version uint64) error {
+	b.detours.paused = detourPause
+	b.warnOfLimit("repeating a step, because routing around a slow rank exceeded MaxRows or BlockRows: " +
 		"raise the limit")
-	loss := &RankLost{Epoch: s.version, Err: &pg.RankLost{Epoch: s.version}}
-	return &ErrRerun{Epoch: s.version, Err: errors.Join(errDetours, loss)}
+	loss := &RankLost{Epoch: version, Err: &pg.RankLost{Epoch: version}}
+	return &ErrRerun{Epoch: version, Err: errors.Join(errDetours, loss)}
 }

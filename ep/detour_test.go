@@ -49,7 +49,7 @@ func TestDetoursRespectLimits(t *testing.T) {
 	p.Drained.Add(1)
 	x, err := parseInheritance(newInheritance(&Buffer{cfg: Config{Placement: p}}, inherited{}).encode())
 	require.NoError(t, err)
-	require.Equal(t, p, x.placement)
+	require.Equal(t, p, x.Placement)
 }
 
 // virtualWork is a meter whose clock the test advances.
@@ -66,7 +66,7 @@ func (v *virtualWork) Computed(_, _ int) { v.busy += v.now - v.resumed }
 func TestOverlappedWorkIsNotTheExperts(t *testing.T) {
 	var meter virtualWork
 	withBuffer(t, 1, pg.Config{}, small(t, 1, 1, Fail), func(ctx context.Context, _ *pg.World, buf *Buffer) error {
-		buf.work = &meter
+		buf.metrics.work = &meter
 		b := randomBatch(1, 0, 0, &buf.cfg, 4)
 		first := must(buf.DispatchBatch(ctx, batchOf(buf, b)))
 		meter.now += time.Hour // the attention of the second batch

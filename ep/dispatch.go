@@ -3,7 +3,6 @@ package ep
 import (
 	"cmp"
 	"context"
-	"errors"
 
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/pg"
@@ -66,61 +65,57 @@ func recv(ctx context.Context, h Handle, err error) (Handle, error) {
 func (b *Buffer) start(ctx context.Context, in Batch, needWeights bool, out *Output) (Handle, error) {
 	b.progress.enter()
 	defer b.progress.leave()
-	defer b.resumeWork()
+	defer b.metrics.resumeWork()
 	if in.X.DType == 0 && len(in.X.Data) == 0 { // the zero Batch has no tokens
 		in.X.DType = b.cfg.tokenType()
 	}
-	switch {
-	case b.closed:
+	if b.closed {
 		return Handle{}, ErrClosed
-	case b.private == nil && !b.cfg.dispatches(in.X.DType):
-		return Handle{}, ErrDType
-	case b.private != nil && b.private.err != nil:
-		b.private.dispatch.port.CarryOn(ctx)
 	}
-	if err := b.driveAbandoned(ctx, b.freeStep() == nil); err != nil {
+	if err := b.backend.begin(ctx, b, in.X.DType); err != nil {
 		return Handle{}, err
 	}
-	if err := b.unreportedLoss; err != nil {
-		b.unreportedLoss, b.reportedEpoch = nil, lossVersion(err)
-		return Handle{}, err
-	}
-	s := b.freeStep()
+	s := b.steps.free()
 	if s == nil {
 		return Handle{}, ErrNoBuffer
 	}
 	s.bind(b)
 	s.form = resultForm{hidden: b.cfg.Hidden, dtype: b.cfg.DType}
-	if gpu.Loaded() {
-		if err := s.locateBatch(ctx, &in); err != nil {
+	if gpu.Loaded() && in.Invalid == nil {
+		var err error
+		if in.Invalid, err = s.rows.enter(ctx, s.where.batch(&in)); err != nil {
 			s.reset()
 			return Handle{}, err
 		}
 	}
-	b.started++
-	s.ctx, s.origin = ctx, b.started
+	b.steps.started++
+	s.ctx, s.origin = ctx, b.steps.started
 	if in.Invalid == nil {
 		in.Invalid = b.checkLayer()
 	}
 	s.disp.place.begin(in.Invalid == nil)
 	s.out.detours = b.allowDetours(in.Routing)
-	s.accept(&in, needWeights, out)
-	if err := s.publish(ctx); err != nil {
+	s.disp.accept(&in, needWeights, out)
+	err := s.disp.route()
+	if err == nil {
+		err = b.backend.startDispatch(ctx, s)
+	}
+	if err != nil {
 		if refusesStream(err) { // nothing was sent, so the step does not count
-			b.started--
+			b.steps.started--
 		}
 		s.reset()
 		return Handle{}, err
 	}
 	s.state = stateStarted
 	b.positions.next++
-	b.live = append(b.live, s)
+	b.steps.live = append(b.steps.live, s)
 	return Handle{s, s.gen}, nil
 }
 
 // accept validates a batch and copies it. A problem is recorded in localErr, so that it fails the step on all ranks.
-func (s *stepState) accept(in *Batch, needWeights bool, out *Output) {
-	c := &s.b.cfg
+func (d *dispatchHalf) accept(in *Batch, needWeights bool, out *Output) {
+	s, c := d.step, &d.step.b.cfg
 	if in.Invalid != nil {
 		s.out.tokens = 0
 		s.setLocalErr(in.Invalid, ReasonInput, 0, 0)
@@ -143,12 +138,12 @@ func (s *stepState) accept(in *Batch, needWeights bool, out *Output) {
 	if limit == 0 {
 		limit = maxEntries / c.TopK
 	}
-	if s.b.private != nil && shape != nil && shape.Arg == "x" && in.entries() == (tokens+1)*c.TopK {
+	if s.explains && shape != nil && shape.Arg == "x" && in.entries() == (tokens+1)*c.TopK {
 		shape.Want += c.Hidden // the length of Experts shows that the caller meant one more token, whose row is incomplete
 	}
 	var unfit error
 	if out != nil {
-		_, unfit = s.checkOutput(out)
+		_, unfit = s.comb.checkOutput(out)
 	}
 	if shape != nil {
 		s.rejectArgument(shape)
@@ -158,48 +153,21 @@ func (s *stepState) accept(in *Batch, needWeights bool, out *Output) {
 		s.setLocalErr(&ErrTooManyTokens{Tokens: tokens, Max: limit}, ReasonTooManyTokens, uint32(tokens), uint32(limit))
 	} else if err := in.Into.check(s.b); err != nil {
 		s.setLocalErr(err, ReasonInput, 0, 0)
-	} else if err := s.stage(in, tokens); err != nil {
-		s.setMemoryErr(err)
+	} else {
+		s.setMemoryErr(s.rows.stage(*in, tokens))
 	}
 }
 
-// stage copies a valid batch.
-func (s *stepState) stage(in *Batch, tokens int) error {
-	if s.b.cfg.GPU {
-		if err := s.stageOnGPU(in, tokens); err != nil {
-			return err
-		}
+// route plans the dispatch for the ranks that are active now. Its tokens can be read when it returns.
+func (d *dispatchHalf) route() (err error) {
+	b := d.step.b
+	switch active, version := b.backend.Active(); {
+	case !active.Has(b.rank):
+		err = ErrSelf
+	case active.Next(b.size) >= 0:
+		err = ErrGrown
+	default:
+		d.plan(active, version)
 	}
-	return s.out.stage(in, tokens)
-}
-
-// publish routes the batch over the active ranks and starts the pair. It tries again if the active ranks change in between.
-func (s *stepState) publish(ctx context.Context) error {
-	b := s.b
-	for {
-		active, version := b.g.Active()
-		var err error
-		switch {
-		case !active.Has(b.rank):
-			err = ErrSelf
-		case active.Next(b.size) >= 0:
-			err = ErrGrown
-		default:
-			s.disp.plan(active, version)
-		}
-		if err := cmp.Or(s.leaveStream(), err); err != nil {
-			return err
-		}
-		p, err := b.g.StartPair(ctx, &s.disp.Exchange)
-		switch {
-		case err == nil:
-			s.pair = p
-			return nil
-		case s.poisonIfOutOfMemory(err):
-		case !errors.Is(err, ErrMoved):
-			return b.onGroupError(ctx, nil, err)
-		case ctx.Err() != nil:
-			return ctx.Err()
-		}
-	}
+	return cmp.Or(d.step.rows.flush(), err)
 }

@@ -3,7 +3,6 @@ package ep
 import (
 	"fmt"
 
-	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/base/faultpoint"
 )
@@ -11,10 +10,8 @@ import (
 // dispatchHalf is the Exchange of a step's dispatch: it sizes and writes this rank's parts, and reads those of the other ranks. After a loss
 // it is planned again, so nothing in it may outlast an attempt.
 type dispatchHalf struct {
-	Exchange
-	step    *stepState
-	inPlace route.Ranks // the ranks that read rows straight from this rank's memory
-	fetched bool        // fetchRows has laid out the received rows
+	stepHalf
+	fetched bool // fetchRows has laid out the received rows
 	relay   dispatchRelay
 	place   stepPlace
 }
@@ -22,7 +19,8 @@ type dispatchHalf struct {
 func (d *dispatchHalf) bind(s *stepState) {
 	d.step = s
 	d.relay.bind(s)
-	d.Exchange = Exchange{Sizes: make([]int, s.b.size), Fill: d.fill, Take: d.take, Digest: digestDispatch, fetch: d.fetchRows, replan: d.planAgain}
+	d.Exchange = Exchange{Sizes: make([]int, s.b.size), Fill: d.fill, Take: d.take, Digest: digestDispatch}
+	d.fetch, d.replan = d.fetchRows, d.planAgain
 	d.place.step, d.place.review = s, d.place.compare
 	d.completed = func() {
 		d.place.completed()
@@ -35,13 +33,12 @@ func (d *dispatchHalf) endAttempt() {
 	d.fetched = false
 	d.relay.block.put()
 	clear(d.relay.locations)
-	clear(d.relay.blocks)
 	for r := range d.step.in.sources {
 		d.step.in.sources[r].mem = nil
 	}
 }
 
-// planAgain implements Exchange.replan.
+// planAgain implements queuedExchange.replan.
 func (d *dispatchHalf) planAgain(active route.Ranks, version uint64, cause error) bool {
 	s := d.step
 	if d.fetched { // a loss has cancelled the earlier attempt, so the errors found in its parts no longer count
@@ -70,19 +67,16 @@ func (d *dispatchHalf) plan(active route.Ranks, version uint64) {
 	if s.localErr == nil {
 		if reason, x, y, err := s.out.route(); err != nil {
 			s.setLocalErr(err, reason, x, y)
-		} else if total := d.inlineBytes(); total > b.stagingBytes {
-			s.setLocalErr(&ErrTooManyTokens{Tokens: s.out.tokens, Bytes: total, Slot: b.stagingBytes},
+		} else if total := d.inlineBytes(); total > b.limits.stagingBytes {
+			s.setLocalErr(&ErrTooManyTokens{Tokens: s.out.tokens, Bytes: total, Slot: b.limits.stagingBytes},
 				ReasonTooManyTokens, uint32(s.out.tokens), uint32(b.cfg.MaxTokens))
 		}
 		s.unroutable = s.localErr != nil
 	}
 	d.inPlace = route.Ranks{}
 	d.chooseRelays()
-	if b.cfg.GPU && s.localErr == nil {
-		d.inPlace = s.stagedReaders()
-		if err := s.packTokens(); err != nil {
-			s.setMemoryErr(err)
-		}
+	if s.localErr == nil {
+		s.rows.sizeTokens(d.Sizes)
 	}
 	for r := range d.Sizes {
 		switch {
@@ -91,7 +85,7 @@ func (d *dispatchHalf) plan(active route.Ranks, version uint64) {
 		case s.localErr != nil:
 			d.Sizes[r] = s.poisonBytes()
 		default:
-			d.Sizes[r] = d.chooseForm(r) + d.relay.trailerBytes(r)
+			d.Sizes[r] += d.relay.trailerBytes(r)
 		}
 	}
 }
@@ -110,27 +104,6 @@ func (d *dispatchHalf) chooseRelays() {
 	}
 }
 
-// chooseForm decides whether rank r reads its rows in place, and returns the size of its part without the trailer.
-func (d *dispatchHalf) chooseForm(r int) int {
-	s, b := d.step, d.step.b
-	entries, tokens, crossing := s.out.plan.Count(r), s.out.plan.TokenCount(r), s.out.crossings.To(r)
-	inline, shared := dispatchPart(entries, tokens, b.tokenBytes), sharedDispatchPart(entries)
-	switch {
-	case b.cfg.GPU && crossing != nil:
-		return gpuDispatchPart(entries, crossing.Rows, b.format[tensorWeights])
-	case b.cfg.GPU && d.inPlace.Has(r):
-		return gpuDispatchPart(entries, s.out.tokens, b.format[tensorWeights])
-	case b.cfg.GPU:
-		return gpuDispatchPart(entries, tokens, b.format[tensorWeights])
-	case crossing != nil:
-		return shared
-	case b.readsInPlace(r, b.mem.dispatch, inline, shared):
-		d.inPlace.Add(r)
-		return shared
-	}
-	return inline
-}
-
 // inlineBytes returns the total size of the dispatch parts if all rows were copied into them. A batch must fit in the staging
 // buffer in that form, so that the limit does not depend on the transport.
 func (d *dispatchHalf) inlineBytes() (n int) {
@@ -145,11 +118,11 @@ func (d *dispatchHalf) inlineBytes() (n int) {
 func (d *dispatchHalf) fill(r int, dst []byte) {
 	s := d.step
 	faultpoint.Hit(faultpoint.EPDispatchEncode)
-	s.b.fetchWith(s.b.mem.dispatch, d.fetch)
+	d.announceFetch(s.b.mem.dispatch)
 	if mem := s.b.mem.dispatch; mem != nil && r == s.b.rank {
 		mem.Claim(&d.place.claim, d.place.review)
 	}
-	h := s.header(halfDispatch)
+	h := d.header(halfDispatch)
 	if s.localErr != nil {
 		s.putPoison(&h, dst)
 		return
@@ -161,88 +134,53 @@ func (d *dispatchHalf) fill(r int, dst []byte) {
 	}
 	dst = d.relay.putTrailer(r, &h, dst)
 	s.out.putEntries(dst[headerBytes:], r)
-	rest := dst[headerBytes+int(h.entries)*entryBytes:]
-	if s.b.cfg.GPU {
-		s.offer(s.b.mem.dispatch, rest, s.tokensFor(r))
-		rest = rest[collectives.PullBytes:]
-	}
-	switch {
-	case s.out.crossings.To(r) != nil:
-		d.relay.send(r, rest)
-	case !d.inPlace.Has(r):
-		clear(rest[s.out.putRows(rest, r):])
-	case s.b.cfg.GPU:
-		h.flags |= flagShared
-		clear(rest[copy(rest, s.out.rows[tensorWeights]):])
-	default:
-		h.flags |= flagShared
-		clear(rest[lend(s.b.mem.dispatch, r, &s.out.mem, rest):])
-		if mem := s.b.mem.dispatch; onAnotherHost(mem, r) {
-			s.out.eachRow(r, func(row []byte) { mem.Send(r, row) })
-		}
-	}
+	h.flags |= s.rows.putTokens(r, dst[headerBytes+int(h.entries)*entryBytes:])
 	h.put(dst)
 }
 
-// fetchRows runs before take if rows have to be read from other hosts or GPUs. Rows in host memory are read directly into
-// their final positions.
+// fetchRows runs before take if rows have to be read from other hosts or GPUs.
 func (d *dispatchHalf) fetchRows(parts [][]byte) {
-	s := d.step
 	d.fetched = true
-	d.layOut(parts)
-	d.relay.fetch()
-	if !s.b.cfg.GPU {
-		s.in.fetch()
-	}
+	d.step.rows.fetchTokens(parts)
 }
 
-// take is the Take callback of the dispatch. It copies the received rows that are not yet in their final positions.
-func (d *dispatchHalf) take(parts [][]byte) {
-	s := d.step
-	if !d.fetched {
-		d.layOut(parts)
-	}
-	if !s.b.cfg.GPU {
-		d.relay.findRows()
-		s.in.gather()
-	}
-}
+func (d *dispatchHalf) take(parts [][]byte) { d.step.rows.takeTokens(parts) }
 
-// layOut reads the headers and indexes of all ranks, and gives every row its memory.
-func (d *dispatchHalf) layOut(parts [][]byte) {
+// layOut reads the headers and indexes of all ranks, and gives every row its position. A part has inPart bytes of each
+// token that it carries. find checks where the rows of a source are, and allocate gives the received rows their memory.
+func (d *dispatchHalf) layOut(parts [][]byte, inPart int, find func(r int, src *source) error, allocate func() error) {
 	s := d.step
 	s.in.empty()
 	s.resetTake()
-	s.gpu.queued = false
 	d.relay.begin()
-	d.read(s.trimParts(parts))
+	d.read(d.trimParts(parts), inPart)
 	if m := d.place.mismatch; m != nil && (m.Field == "Layer" || s.agreedErr == nil) {
 		s.agreedErr = m
 	}
+	for r := s.active.Next(0); r >= 0 && !s.poisoned(); r = s.active.Next(r + 1) {
+		if err := find(r, &s.in.sources[r]); err != nil {
+			s.setTakeErr(&ErrCorrupt{Rank: r, Why: err.Error()}, ReasonCorrupt, 0, 0)
+		}
+	}
 	if !s.poisoned() {
 		if e := s.in.arrange(); e != nil {
-			s.setTakeErr(e, s.overflowReason(), uint32(e.Rows), uint32(e.Max))
+			s.setTakeErr(e, d.overflowReason(), uint32(e.Rows), uint32(e.Max))
 		}
 	}
 	if !s.poisoned() {
 		s.in.assignRows()
-		err := s.in.allocate()
-		if err == nil && s.b.cfg.GPU {
-			err = s.pullTokens()
-		}
-		if err != nil {
+		if err := allocate(); err != nil {
 			s.setTakeErr(err, ReasonMemory, 0, 0)
 		}
 	}
 	if s.poisoned() {
 		s.in.empty()
-		s.keepPaddedShape()
 	}
 }
 
 // read validates all parts and reads their indexes into s.in. A mismatch or poison in a header sets agreedErr, since all
 // receivers see the same headers. Any other problem sets localErr.
-func (d *dispatchHalf) read(parts [][]byte) {
+func (d *dispatchHalf) read(parts [][]byte, inPart int) {
 	s := d.step
 	b := s.b
 	var want header
@@ -256,7 +194,7 @@ func (d *dispatchHalf) read(parts [][]byte) {
 			continue
 		}
 		var h header
-		if err := h.parse(part, &s.raw); err != nil {
+		if err := h.parse(part, &d.raw); err != nil {
 			s.setTakeErr(&ErrCorrupt{Rank: r, Why: err.Error()}, ReasonCorrupt, 0, 0)
 			continue
 		}
@@ -276,16 +214,17 @@ func (d *dispatchHalf) read(parts [][]byte) {
 		if s.agreedErr != nil {
 			return
 		}
-		b.noteReader(r, &h)
+		b.topology.noteHeader(r, &h)
+		b.mem.noteReader(r, &h)
 		if s.localErr != nil {
 			continue
 		}
-		if err := d.readSource(r, &h, part); err != nil {
+		if err := d.readSource(r, &h, part, inPart); err != nil {
 			s.setTakeErr(&ErrCorrupt{Rank: r, Why: err.Error()}, ReasonCorrupt, 0, 0)
 		}
 	}
 	if n := s.in.count; n > b.maxRows {
-		s.setTakeErr(&ErrOverflow{Rows: n, Max: b.maxRows}, s.overflowReason(), uint32(n), uint32(b.maxRows))
+		s.setTakeErr(&ErrOverflow{Rows: n, Max: b.maxRows}, d.overflowReason(), uint32(n), uint32(b.maxRows))
 	}
 }
 
@@ -313,16 +252,12 @@ func (c *routingCheck) add(r int, h *header) error {
 	return nil
 }
 
-// readSource reads the index of one rank's part and finds its rows.
-func (d *dispatchHalf) readSource(r int, h *header, part []byte) (err error) {
+// readSource reads the index of one rank's part.
+func (d *dispatchHalf) readSource(r int, h *header, part []byte, inPart int) (err error) {
 	s := d.step
 	b, in := s.b, &s.in
 	if int(h.topK) != b.cfg.TopK {
 		return fmt.Errorf("top %d, want %d", h.topK, b.cfg.TopK)
-	}
-	inPart := b.tokenBytes
-	if b.cfg.GPU {
-		inPart = b.format[tensorWeights]
 	}
 	if h.onGPU() != b.cfg.GPU {
 		return errMemoryKind
@@ -340,9 +275,6 @@ func (d *dispatchHalf) readSource(r int, h *header, part []byte) (err error) {
 	if b.cfg.Layout == PerRank {
 		src.rows = int(h.rows)
 	}
-	if err := d.findRows(r, &src); err != nil {
-		return err
-	}
 	if cap(in.entries) < from+n {
 		in.entries = append(make([]entry, 0, (from+n)*5/4), in.entries...)
 	}
@@ -355,34 +287,6 @@ func (d *dispatchHalf) readSource(r int, h *header, part []byte) (err error) {
 		if !src.tokens.Has(int(e.token)) {
 			return fmt.Errorf("its token %d is for this rank, but is not relayed", e.token)
 		}
-	}
-	return nil
-}
-
-// findRows checks the reference to the rows of rank r, with which src.mem starts. If they are in shared memory, it points src.mem at them.
-func (d *dispatchHalf) findRows(r int, src *source) (err error) {
-	b, tokens := d.step.b, src.held
-	switch relayed := src.tokens != nil; {
-	case b.cfg.GPU && relayed && src.via != b.rank:
-		return checkReference(src.mem, 0)
-	case b.cfg.GPU:
-		return checkReference(src.mem, src.held*b.format.packed())
-	case !src.shared:
-		return nil
-	case relayed && src.via != b.rank:
-		src.mem = nil
-		return nil
-	case relayed:
-		tokens = src.batch
-	}
-	size := uint64(b.format.offset(nTensors, tokens, tensorAlign))
-	if !onAnotherHost(b.mem.dispatch, r) && src.tokens == nil {
-		src.mem, err = sharedRows(b.mem.dispatch, r, getOffset(src.mem), 0, size)
-		return err
-	}
-	src.mem, src.remote = nil, src.tokens == nil
-	if !onAnotherHost(b.mem.dispatch, r) || !b.mem.dispatch.Attached(r, 0, size) {
-		return fmt.Errorf("its %d tokens lie outside of the memory that it has lent", tokens)
 	}
 	return nil
 }

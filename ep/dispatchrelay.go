@@ -23,17 +23,11 @@ type dispatchRelay struct {
 	sets      []byte              // the memory of source.tokens
 	location  [locationBytes]byte // scratch
 	used      bool                // some source uses a relay on this host
-
-	// These are used only for GPU memory.
-	blocks [][]byte // by rank: its block, or a copy of it
-	room   []byte   // the memory for those copies
-	again  func()   // pullFromRelays
 }
 
 func (x *dispatchRelay) bind(s *stepState) {
 	n := s.b.size
 	x.step, x.locations, x.sizes = s, make([][]byte, n), make([]int, n)
-	x.blocks, x.again = make([][]byte, n), x.pullFromRelays
 }
 
 // relayed describes how the tokens of a source reach this host. It is the zero value if they come directly.
@@ -56,7 +50,7 @@ func (x *dispatchRelay) trailerBytes(r int) int {
 	switch s := x.step; {
 	case s.out.crossings.To(r) != nil:
 		return crossingBytes(s.out.tokens)
-	case s.b.topology.relays && s.sameHost(r):
+	case s.b.topology.relays && s.disp.sameHost(r):
 		return locationBytes
 	}
 	return 0
@@ -81,10 +75,6 @@ func (x *dispatchRelay) putTrailer(r int, h *header, part []byte) []byte {
 func (x *dispatchRelay) send(r int, dst []byte) {
 	s := x.step
 	clear(dst)
-	if s.b.cfg.GPU {
-		x.putWeights(r, dst)
-		return
-	}
 	if x.relayOf(r) != r {
 		return
 	}
@@ -110,7 +100,7 @@ func (x *dispatchRelay) readTrailer(r int, h *header, part []byte, src *relayed)
 	switch {
 	case h.flags&flagRelayed != 0:
 		n = crossingBytes(int(h.tokens))
-	case h.flags&flagRelays != 0 && s.sameHost(r):
+	case h.flags&flagRelays != 0 && s.disp.sameHost(r):
 		n = locationBytes
 	default:
 		return part, nil
@@ -123,7 +113,7 @@ func (x *dispatchRelay) readTrailer(r int, h *header, part []byte, src *relayed)
 		x.locations[r] = trailer
 		return part, nil
 	}
-	if s.hosts == nil || s.sameHost(r) || !h.shared() {
+	if s.hosts == nil || s.disp.sameHost(r) || !h.shared() {
 		return nil, errors.New("it uses a relay, but is not on another host")
 	}
 	x.sets = append(x.sets, trailer[partAlign:]...)
@@ -149,7 +139,7 @@ func (b *Buffer) relayedBytes(tokens int) int {
 
 // fetch starts to read the tokens for which this rank is the relay, and tells the host's ranks where they will be. If this rank has failed
 // the step, it tells them the reason instead.
-func (x *dispatchRelay) fetch() {
+func (x *dispatchRelay) fetch(read func(location []byte) error) {
 	s := x.step
 	location := x.location[:]
 	clear(location)
@@ -157,7 +147,7 @@ func (x *dispatchRelay) fetch() {
 	if !s.poisoned() && x.sizes[s.b.rank] > 0 {
 		faultpoint.Hit(faultpoint.PullMid)
 		putFailure(location, ReasonNone, 0, 0)
-		if err := x.read(location); err != nil {
+		if err := read(location); err != nil {
 			s.setTakeErr(err, ReasonMemory, 0, 0)
 			s.in.empty()
 		}
@@ -166,9 +156,6 @@ func (x *dispatchRelay) fetch() {
 		putFailure(location, s.reason, s.detailA, s.detailB)
 	}
 	x.announce(location)
-	if s.b.cfg.GPU && x.used && !s.poisoned() {
-		s.b.mem.dispatch.AfterLocalFetches(x.again)
-	}
 }
 
 // announce writes a location into the parts that this attempt has published for the ranks of this host.
@@ -181,7 +168,7 @@ func (x *dispatchRelay) announce(location []byte) {
 	for _, r := range s.hosts.Members(s.hosts.Of(s.b.rank)) {
 		var h header
 		part := s.b.mem.dispatch.OwnPart(r)
-		err := h.parse(part, &s.raw)
+		err := h.parse(part, &s.disp.raw)
 		if err == nil && !h.poisoned() && h.flags&flagRelays != 0 {
 			copy(part[len(part)-locationBytes:], location)
 		}
@@ -191,9 +178,6 @@ func (x *dispatchRelay) announce(location []byte) {
 // read allocates the block, starts the reads into it, and writes its location.
 func (x *dispatchRelay) read(location []byte) error {
 	s, f, mem := x.step, &x.step.b.format, x.step.b.mem.dispatch
-	if s.b.cfg.GPU {
-		return x.pull(location)
-	}
 	if err := x.block.alloc(mem, blocks.Relayed, x.sizes[s.b.rank]); err != nil {
 		return err
 	}

@@ -47,7 +47,7 @@ func (e *errDType) Unwrap() error { return ErrDType }
 // wrongType returns the error for rows that do not have the type Config.DType. For a Buffer from Open it is ErrDType itself, since existing
 // callers may compare it with ==.
 func (b *Buffer) wrongType(arg string, has, want DType) error {
-	if b.private == nil {
+	if b.limits.terse {
 		return ErrDType
 	}
 	return &errDType{arg: arg, has: has, want: want}

@@ -12,11 +12,10 @@ import (
 // exchangeQueue runs the dispatches, or the combines, of a Buffer from New in order, in one private group. After a loss it repeats the
 // exchanges that come after the cut, over the survivors. The Buffer's lock guards it (see progress).
 //
-// The group reports each loss at the same operation on all survivors, including replacements. The queue records the loss in the Exchange of
-// that operation, so a given Exchange sees the same losses on all ranks.
+// The group reports each loss at the same operation on all survivors, including replacements. The queue records the loss in
+// that exchange, so a given exchange sees the same losses on all ranks.
 type exchangeQueue struct {
 	g          *pg.Group
-	port       port
 	pending    []*queuedExchange // not completed, oldest first
 	lastLoss   *RankLost
 	takesEarly bool // serving also completes the exchanges
@@ -24,43 +23,35 @@ type exchangeQueue struct {
 	delayed    bool // an exchange was not published for that reason
 }
 
-// queuedExchange tracks one exchange from add until it is complete.
+// queuedExchange is an Exchange with what its queue knows of it, from add until it is complete.
 type queuedExchange struct {
-	x      *Exchange // nil while the exchange's data is not ready
-	call   pg.Exchange
-	op     *pg.Pair // nil while the exchange is not published
-	done   bool
-	lost   route.Ranks // the ranks whose loss was reported at this exchange
-	result Result
+	Exchange
+	// replan prepares the exchange for the ranks over which it is about to be published. cause is the error of the
+	// previous attempt, or nil. It reports whether the queue should try to publish it. It may be nil.
+	replan    func(active route.Ranks, version uint64, cause error) bool
+	completed func() // or nil
+
+	call        pg.Exchange
+	op          *pg.Work    // nil while the exchange is not published
+	ready, done bool        // its data is ready; it is complete
+	lost        route.Ranks // the ranks whose loss was reported at this exchange
+	lastLoss    *RankLost   // the latest loss that the queue had seen when it published the exchange
+	result      Result
 }
 
-func (l *exchangeQueue) open(ctx context.Context, parent *pg.Group, purpose string) (found bool, err error) {
-	if l.g, found, err = portOf(parent).Private(ctx, purpose); err == nil {
-		l.port = portOf(l.g)
-	}
-	return found, err
-}
-
-// add appends an exchange to the queue. If x is nil, it reserves the position for a later setExchange.
-func (l *exchangeQueue) add(e *queuedExchange, x *Exchange) {
+// add appends an exchange to the queue. One that is not ready holds up those after it.
+func (l *exchangeQueue) add(e *queuedExchange, ready bool) {
 	if e.call.Take == nil {
-		e.call.Take = func(parts [][]byte) error { e.x.Take(parts); return nil }
+		e.call.Take = func(parts [][]byte) error { e.Take(parts); return nil }
 	}
-	e.op, e.done, e.lost = nil, false, route.Ranks{}
-	e.setExchange(x)
+	e.call.Sizes, e.call.Fill, e.call.Digest = e.Sizes, e.Fill, e.Digest
+	e.op, e.ready, e.done, e.lost = nil, ready, false, route.Ranks{}
 	l.pending = append(l.pending, e)
-}
-
-func (e *queuedExchange) setExchange(x *Exchange) {
-	e.x = x
-	if x != nil {
-		e.call.Sizes, e.call.Fill, e.call.Digest = x.Sizes, x.Fill, x.Digest
-	}
 }
 
 // publish starts the unpublished exchanges, up to the first one whose data is not ready.
 func (l *exchangeQueue) publish(ctx context.Context) error {
-	for i := 0; i < len(l.pending) && l.pending[i].x != nil; {
+	for i := 0; i < len(l.pending) && l.pending[i].ready; {
 		e := l.pending[i]
 		if e.op != nil {
 			i++
@@ -69,12 +60,12 @@ func (l *exchangeQueue) publish(ctx context.Context) error {
 		if !l.mayPublish() {
 			break
 		}
-		active, version := activeRanks(l.port)
-		e.call.Version, e.x.lost, e.x.lastLoss = version, e.lost, l.lastLoss
-		if e.x.replan != nil {
-			e.x.replan(active, version, nil)
+		active, version := activeRanks(l.g)
+		e.call.Version, e.lastLoss = version, l.lastLoss
+		if e.replan != nil {
+			e.replan(active, version, nil)
 		}
-		op, err := l.port.Start(ctx, &e.call, l.serving)
+		op, err := l.g.Internal(portKey).Start(ctx, &e.call, l.serving)
 		switch loss := asLoss(err); {
 		case err == nil:
 			e.op = op
@@ -84,7 +75,7 @@ func (l *exchangeQueue) publish(ctx context.Context) error {
 			}
 			i = 0
 		case errors.Is(err, pg.ErrMoved):
-		case e.x.replan == nil || !e.x.replan(active, version, err):
+		case e.replan == nil || !e.replan(active, version, err):
 			return err
 		}
 	}
@@ -118,14 +109,14 @@ func (l *exchangeQueue) finishOldest(ctx context.Context) error {
 // complete waits for the oldest exchange, which must be published.
 func (l *exchangeQueue) complete(ctx context.Context) error {
 	e := l.pending[0]
-	res, err := e.op.Combined(ctx)
+	res, err := l.g.Internal(portKey).Wait(ctx, e.op)
 	if err != nil {
 		return err
 	}
-	e.op, e.done, e.result = nil, true, Result{Seq: res.Seq, Epoch: res.Epoch, Active: ranksOf(l.g, res.Active)}
+	e.op, e.done, e.result = nil, true, resultOf(l.g, res)
 	l.pending = slices.Delete(l.pending, 0, 1)
-	if e.x.completed != nil {
-		e.x.completed()
+	if e.completed != nil {
+		e.completed()
 	}
 	return nil
 }
@@ -150,7 +141,7 @@ func (l *exchangeQueue) recover(ctx context.Context, loss *RankLost) error {
 				continue
 			}
 		} else {
-			_, err = l.pending[i].op.Combined(ctx) // it comes after the cut too, so this returns the same loss at once
+			_, err = l.g.Internal(portKey).Wait(ctx, l.pending[i].op) // it comes after the cut too, so this returns the same loss at once
 		}
 		loss = asLoss(err)
 		if loss == nil {
@@ -162,10 +153,4 @@ func (l *exchangeQueue) recover(ctx context.Context, loss *RankLost) error {
 	}
 	l.pending[0].lost = l.pending[0].lost.Or(lost)
 	return nil
-}
-
-// asLoss returns the loss that a process group's error reports, or nil.
-func asLoss(err error) *RankLost {
-	loss, _ := translate(err).(*RankLost)
-	return loss
 }

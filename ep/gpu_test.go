@@ -99,7 +99,7 @@ func onGPUs(t *testing.T, n int, pc pg.Config, cfg Config, f func(ctx context.Co
 		if err != nil {
 			return err
 		}
-		t.Cleanup(buf.gpus().close) // otherwise the garbage collector would free them, and a later test would count those driver calls
+		t.Cleanup(buf.mem.gpus().close) // otherwise the garbage collector would free them, and a later test would count those driver calls
 		return f(ctx, w, buf)
 	})
 }
@@ -203,7 +203,7 @@ func TestGPUReleasedRowsWaitForTheirStream(t *testing.T) {
 		want, seen := download(rows), gputest.Alloc(t, slow.Device(), len(rows))
 		release := sync.OnceFunc(gputest.Hold(t, slow))
 		defer release()
-		h.s.useStream(gpu.WithStream(ctx, slow.Handle()))
+		h.s.onGPU.useStream(gpu.WithStream(ctx, slow.Handle()))
 		must(0, slow.Copy(seen, rows))
 		h.Release()
 		must(0, finishAbandoned(ctx, buf))

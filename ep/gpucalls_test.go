@@ -184,7 +184,7 @@ func TestGPUFailedStepLeavesItsOutputAlone(t *testing.T) {
 		if w.Rank() == 2 {
 			return w.Close()
 		}
-		require.True(t, w.Rank() != 0 || h.s.gpu.queued, "the last rank to start has queued its sum")
+		require.True(t, w.Rank() != 0 || h.s.onGPU.queued, "the last rank to start has queued its sum")
 		_, err := h.Result(stepCtx, out)
 		require.ErrorAs(t, err, new(*RankLost))
 		require.Equal(t, before, download(out.YTensor.Data))
@@ -198,19 +198,20 @@ func TestGPUUnpackStartsWithTheOwnRank(t *testing.T) {
 	for r := range 4 {
 		s.in.sources = append(s.in.sources, source{moves: interval{r, r + 1}})
 		s.in.moves = append(s.in.moves, ranges.Range{To: int32(r), Count: 1})
-		s.gpu.from = append(s.gpu.from, make([]byte, 1))
+		s.onGPU.from = append(s.onGPU.from, make([]byte, 1))
 	}
-	s.describeUnpack()
+	s.onGPU.step = &s
+	s.onGPU.describeUnpack()
 	var want kernels.Moves
 	for _, r := range []int{2, 3, 0, 1} {
-		want.Add(gpu.Address(s.gpu.from[r]), uint64(r))
+		want.Add(gpu.Address(s.onGPU.from[r]), uint64(r))
 	}
-	require.Equal(t, want, s.gpu.moves)
+	require.Equal(t, want, s.onGPU.moves)
 }
 
 // finishAbandoned completes the released steps, under the lock that each call of a program takes.
 func finishAbandoned(ctx context.Context, buf *Buffer) error {
 	buf.progress.enter()
 	defer buf.progress.leave()
-	return buf.driveAbandoned(ctx, true)
+	return buf.steps.driveAbandoned(ctx, true)
 }

@@ -7,33 +7,32 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 )
 
-// packOnStream does the GPU work of StartCombine, with a single wait. It reports whether experts is nil or equals the dispatched ids. If it
-// returns an error or false, the caller may call StartCombine again. A lack of memory fails the step on all ranks.
-func (s *stepState) packOnStream(ctx context.Context, y []byte, weights []float32, experts []int64, onGPU routingLocations) (routed bool, err error) {
-	g := &s.gpu
-	if err := s.follow(ctx); err != nil {
+// keep does the GPU work of StartCombine, with a single wait. A lack of memory fails the step on all ranks.
+func (g *gpuRows) keep(ctx context.Context, y []byte, weights []float32, experts []int64) (routed bool, err error) {
+	s := g.step
+	if err := g.follow(ctx); err != nil {
 		return false, err
 	}
-	lack := s.packResults(y)
+	lack := g.packResults(y)
 	g.sumWeights.put()
-	if lack == nil && onGPU.weights {
+	if lack == nil && s.where.weightsOnGPU {
 		lack = g.sumWeights.getOnGPU(g.exec.Pool, 4*len(weights), false)
 		if lack == nil {
 			g.exec.Copy(g.sumWeights.data, bytesOf(weights))
 		}
 	}
-	if lack == nil && onGPU.experts {
+	if lack == nil && s.where.expertsOnGPU {
 		var host []byte
-		host, lack = s.b.gpus().pinnedBuffer(g.exec.Device, 8*len(experts))
+		host, lack = s.b.mem.gpus().pinnedBuffer(g.exec.Device, 8*len(experts))
 		if lack == nil {
 			g.exec.Copy(host, bytesOf(experts))
 			experts = As[int64](host)
 		}
 	}
 	if lack == nil {
-		lack = s.sums.reserve(s.active) // before the wait, since that memory may be the program's
+		lack = g.reserveSums() // before the wait, since that memory may be the program's
 	}
-	if err := s.finishOnGPU(); err != nil {
+	if err := g.finish(); err != nil {
 		return false, err
 	}
 	if lack != nil {
@@ -43,28 +42,93 @@ func (s *stepState) packOnStream(ctx context.Context, y []byte, weights []float3
 	return s.out.routedBy(experts), nil
 }
 
+// reserveSums allocates memory for copies of the other ranks' results, and for this rank's own host sums.
+func (g *gpuRows) reserveSums() error {
+	s := g.step
+	rows := 0
+	for r := s.active.Next(0); r >= 0; r = s.active.Next(r + 1) {
+		if r != s.b.rank {
+			rows += s.out.expected(r)
+		}
+	}
+	if err := s.sums.byHost.getOnGPU(g.exec.Pool, s.sums.hostSumBytes(), false); err != nil {
+		return err
+	}
+	return g.roomForCopies(&s.sums.fetched, rows*s.form.rowBytes(), g.mayBorrowForCopies())
+}
+
+func (g *gpuRows) sizeResults(sizes []int) {
+	g.queued = false
+	if rows, ok := g.step.comb.relay.plan(); ok {
+		g.step.setMemoryErr(g.reserveHostSums(rows))
+	}
+	for r := range sizes {
+		sizes[r] = gpuCombinePart
+	}
+}
+
+func (g *gpuRows) putResults(r int, h header, part []byte) header {
+	s := g.step
+	x, mem := &s.comb.relay, s.b.mem.combine
+	offer := func(source int, location []byte) { g.offer(mem, location, g.pack(source)) }
+	rest := x.putTrailer(r, part, offer)[headerBytes:]
+	if !x.summed(r) {
+		offer(r, rest)
+	} else if sums, ok := x.sumsFor(r, &h, rest, g.add); ok {
+		g.offer(mem, rest, sums.of(x.sums.data, s.form.rowBytes()))
+	}
+	return h
+}
+
+func (g *gpuRows) fetchResults(parts [][]byte) {
+	for r, part := range parts {
+		if !g.step.comb.readEarly(r, part, g.pullResults) {
+			return
+		}
+	}
+	g.step.resetTake()
+	g.queueReads()
+}
+
+// takeResults only lists the terms, which are in this rank's own memory. If the sum is queued, fetchResults has done that.
+func (g *gpuRows) takeResults(parts [][]byte) {
+	if !g.queued && g.step.comb.read(parts, g.pullResults) {
+		g.listTerms()
+	}
+}
+
+func (g *gpuRows) listTerms() bool {
+	s := g.step
+	s.comb.markLost()
+	if err := g.fetchWeights(); err != nil {
+		s.setTakeErr(err, ReasonMemory, 0, 0)
+		return false
+	}
+	return s.comb.listTerms()
+}
+
 // fetchWeights copies the weights of the sum from the GPU to the host. The host needs them only if experts are missing.
-func (s *stepState) fetchWeights() error {
-	g := &s.gpu
-	if g.sumWeights.data == nil || s.out.plan.Missing == 0 {
+func (g *gpuRows) fetchWeights() error {
+	if g.sumWeights.data == nil || g.step.out.plan.Missing == 0 {
 		return nil
 	}
-	_, weights, err := s.download(nil, g.sumWeights.data)
+	_, weights, err := g.download(nil, g.sumWeights.data)
 	if err != nil {
 		return err
 	}
-	copy(s.out.weights, As[float32](weights))
+	copy(g.step.out.weights, As[float32](weights))
 	g.sumWeights.put()
 	return nil
 }
 
 // packResults queues the packing of a combine. Each source rank's pack holds the results for its rows, in the order in which it sent them.
-func (s *stepState) packResults(y []byte) error {
-	g, in, size := &s.gpu, &s.in, s.form.rowBytes()
+func (g *gpuRows) packResults(y []byte) error {
+	s := g.step
+	in, size := &s.in, s.form.rowBytes()
 	if err := g.packs.getOnGPU(g.exec.Pool, in.count*size, false); err != nil {
 		return err
 	}
-	if err := g.exec.Reserve(max(in.count, s.mostTerms())); err != nil { // reserve enough for the sum too
+	if err := g.exec.Reserve(max(in.count, g.mostTerms())); err != nil { // reserve enough for the sum too
 		return err
 	}
 	var err error
@@ -89,20 +153,23 @@ func (s *stepState) packResults(y []byte) error {
 	return nil
 }
 
-// pullResults returns the memory for the n bytes of results from a rank. During fetchResults it also asks for their read.
-func (m *sums) pullResults(rank int, reference []byte, n int) ([]byte, error) {
+// pullResults is the resultFinder for GPU memory. During fetchResults it also asks for the read.
+func (g *gpuRows) pullResults(rank int, _ header, part []byte) error {
+	s := g.step
+	m, reference, n := &s.sums, part[headerBytes:], s.out.expected(rank)*s.form.rowBytes()
 	if err := checkReference(reference, n); err != nil {
-		return nil, err
+		return err
 	}
-	if rank == m.b.rank {
-		return m.gpu.pack(rank), nil
+	if rank == s.b.rank {
+		m.byRank[rank] = g.pack(rank)
+		return nil
 	}
-	rows := m.fetched.data[m.filled:][:n:n]
+	m.byRank[rank] = m.fetched.data[m.filled:][:n:n]
 	m.filled += n
 	if m.fetching {
-		m.b.mem.combine.Pull(rank, reference, rows)
+		s.b.mem.combine.Pull(rank, reference, m.byRank[rank])
 	}
-	return rows, nil
+	return nil
 }
 
 // queueReads ends a fetchResults that has found all parts valid. If the results of all peers are mapped, it queues the sum over them.
@@ -110,65 +177,70 @@ func (m *sums) pullResults(rank int, reference []byte, n int) ([]byte, error) {
 //
 // The step may yet fail, and must then leave its Output unchanged. The early sum therefore goes to the pool, unless the caller has given
 // other memory for it.
-func (s *stepState) queueReads() {
-	g, mem := &s.gpu, s.b.mem.combine
-	if s.out.returning != nil || !s.b.readsPeersInPlace(s.comb.survivors) || !s.reserveEarlySum() || !mem.ViewPulls(g.puller, s.sums.byRank) {
+func (g *gpuRows) queueReads() {
+	s := g.step
+	mem := s.b.mem.combine
+	if s.out.returning != nil || !s.b.readsPeersInPlace(s.comb.survivors) || !g.reserveEarlySum() || !mem.ViewPulls(g.puller, s.sums.byRank) {
 		mem.QueuePulls(g.puller)
 		return
 	}
 	g.queued = true
-	if s.comb.sumResults() {
-		s.queueSum(g.puller, s.earlySum())
+	if g.listTerms() {
+		g.queueSum(g.puller, g.earlySum())
 	}
 }
 
 // reserveEarlySum reports whether there is memory for a sum within the exchange. The sum of copies needs none, so a lack is no error.
-func (s *stepState) reserveEarlySum() bool {
-	g := &s.gpu
-	if len(s.sums.fetched.data) == 0 || g.puller.Reserve(s.mostTerms()) != nil {
+func (g *gpuRows) reserveEarlySum() bool {
+	s := g.step
+	if len(s.sums.fetched.data) == 0 || g.puller.Reserve(g.mostTerms()) != nil {
 		return false
 	}
-	return s.earlySum() != nil || s.sums.staged.getOnGPU(g.exec.Pool, s.form.rows(s.out.tokens)*s.form.rowBytes(), false) == nil
+	return g.earlySum() != nil || s.sums.staged.getOnGPU(g.exec.Pool, s.form.rows(s.out.tokens)*s.form.rowBytes(), false) == nil
 }
 
 // mostTerms bounds the number of terms in the step's sums.
-func (s *stepState) mostTerms() int { return len(s.out.experts) + len(s.form.bias)*s.out.tokens }
+func (g *gpuRows) mostTerms() int {
+	return len(g.step.out.experts) + len(g.step.form.bias)*g.step.out.tokens
+}
 
 // earlySum returns the destination of a sum within the exchange.
-func (s *stepState) earlySum() []byte {
+func (g *gpuRows) earlySum() []byte {
+	s := g.step
 	if len(s.form.sums) > 0 {
 		return s.form.sums
 	}
 	return s.sums.staged.data
 }
 
-// sumOnGPU writes the sums of a successful step to y, after the work that is already queued on the caller's stream.
-func (s *stepState) sumOnGPU(ctx context.Context, y []byte) error {
-	g := &s.gpu
-	if g.queued && len(y) > 0 && &y[0] == &s.earlySum()[0] {
+// sum writes the sums of a successful step to y, after the work that is already queued on the caller's stream.
+func (g *gpuRows) sum(ctx context.Context, y []byte) error {
+	if g.queued && len(y) > 0 && &y[0] == &g.earlySum()[0] {
 		return nil
 	}
-	if err := s.sumHostsOnGPU(); err != nil {
+	if err := g.sumHosts(); err != nil {
 		return err
 	}
-	if err := s.follow(ctx); err != nil {
+	if err := g.follow(ctx); err != nil {
 		return err
 	}
 	if g.queued {
-		g.exec.Copy(y, s.earlySum())
+		g.exec.Copy(y, g.earlySum())
 	} else {
-		s.queueSum(g.exec, y)
+		g.queueSum(g.exec, y)
 	}
-	return s.finishOnGPU()
+	return g.finish()
 }
 
-func (s *stepState) queueSum(x *executor.Executor, dst []byte) {
-	x.WeightedSum(dst, s.sums.list.terms, s.sums.list.ends, s.form.dtype, s.weightsOnGPU())
+func (g *gpuRows) queueSum(x *executor.Executor, dst []byte) {
+	s := g.step
+	x.WeightedSum(dst, s.sums.list.terms, s.sums.list.ends, s.form.dtype, g.weightsOnGPU())
 }
 
 // weightsOnGPU gives each term of the sums the index of its weight, so that the kernel can read weights that have stayed on the GPU.
-func (s *stepState) weightsOnGPU() kernels.Weights {
-	g, o := &s.gpu, &s.out
+func (g *gpuRows) weightsOnGPU() kernels.Weights {
+	s := g.step
+	o := &s.out
 	if g.sumWeights.data == nil || s.form.unsummed > 0 {
 		return kernels.Weights{}
 	}

@@ -2,12 +2,13 @@ package ep
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"slices"
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/ep/internal/ranges"
-	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/compute/blocks"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/executor"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
@@ -30,7 +31,7 @@ func (f *format) packed() (n int) {
 
 // describeColumns describes the tensors that a kernel must move between a table and packed rows. Src is the table's side, and Dst that of
 // the packed rows, which start at packed.Address.
-func (g *gpuStep) describeColumns(f *format, t *table, packed kernels.Side) {
+func (g *gpuRows) describeColumns(f *format, t *table, packed kernels.Side) {
 	g.columns = g.columns[:0]
 	for i, size := range f {
 		if size > 0 && i != tensorWeights {
@@ -44,10 +45,11 @@ func side(rows []byte, stride int) kernels.Side {
 	return kernels.Side{Address: gpu.Address(rows), Stride: uint64(stride)}
 }
 
-// stageOnGPU queues the copy of a valid batch's tokens into the pool, and replaces its ids and weights with copies on the host. The tokens
+// stage queues the copy of a valid batch's tokens into the pool, and replaces its ids and weights with copies on the host. The tokens
 // are staged before they are routed, so that both take a single wait.
-func (s *stepState) stageOnGPU(in *Batch, tokens int) error {
-	g, c, size := &s.gpu, &s.b.cfg, s.b.format.packed()
+func (g *gpuRows) stage(in Batch, tokens int) error {
+	s := g.step
+	c, size := &s.b.cfg, s.b.format.packed()
 	if err := g.staged.getOnGPU(g.exec.Pool, tokens*size, false); err != nil {
 		return err
 	}
@@ -60,31 +62,106 @@ func (s *stepState) stageOnGPU(in *Batch, tokens int) error {
 		g.columns[0].Src.Stride = uint64(c.rowBytes())
 	}
 	g.exec.CopyRows(g.columns, tokens, cast)
-	g.into = in.Into
-	return s.downloadRouting(in)
+	s.in.into = in.Into
+	if err := g.downloadRouting(&in); err != nil {
+		return err
+	}
+	s.out.copyRouting(&in)
+	err := s.out.mem.alloc(nil, blocks.Tokens, tokens*s.b.format[tensorWeights])
+	s.out.rows = table{tensorWeights: s.out.mem.data}
+	return err
 }
 
-// stagedReaders returns the ranks that will read their rows straight from the staged tokens. The others get a pack.
-func (s *stepState) stagedReaders() (readers route.Ranks) {
+// sizeTokens lets the ranks of one host read their rows straight from the staged tokens, if they can. The others get a pack.
+func (g *gpuRows) sizeTokens(sizes []int) {
+	s := g.step
 	b, oneHost := s.b, s.b.onOneHost(s.active)
 	for r := s.active.Next(0); r >= 0; r = s.active.Next(r + 1) {
-		if s.out.plan.Count(r) > 0 && (r == b.rank || oneHost && !b.peerReads.packReaders.Has(r)) {
-			readers.Add(r)
+		entries, rows := s.out.plan.Count(r), s.out.plan.TokenCount(r)
+		if entries > 0 && (r == b.rank || oneHost && !b.mem.peerReads.packReaders.Has(r)) {
+			s.disp.inPlace.Add(r)
+			rows = s.out.tokens
 		}
+		if crossing := s.out.crossings.To(r); crossing != nil {
+			rows = crossing.Rows
+		}
+		sizes[r] = gpuDispatchPart(entries, rows, b.format[tensorWeights])
 	}
-	return readers
+	s.setMemoryErr(g.packTokens())
+}
+
+// putTokens writes a reference to the tokens, and their weights.
+func (g *gpuRows) putTokens(r int, dst []byte) (flags uint8) {
+	s := g.step
+	g.offer(s.b.mem.dispatch, dst, g.tokensFor(r))
+	dst = dst[collectives.PullBytes:]
+	clear(dst)
+	switch {
+	case s.out.crossings.To(r) != nil:
+		g.putRelayedWeights(r, dst)
+	case !s.disp.inPlace.Has(r):
+		s.out.putRows(dst, r)
+	default:
+		copy(dst, s.out.rows[tensorWeights])
+		return flagShared
+	}
+	return 0
+}
+
+func (g *gpuRows) fetchTokens(parts [][]byte) {
+	s := g.step
+	g.layOut(parts)
+	s.disp.relay.fetch(g.pullRelayed)
+	if s.disp.relay.used && !s.poisoned() {
+		s.b.mem.dispatch.AfterLocalFetches(g.pullAgain)
+	}
+}
+
+func (g *gpuRows) takeTokens(parts [][]byte) {
+	if !g.step.disp.fetched {
+		g.layOut(parts)
+	}
+}
+
+func (g *gpuRows) layOut(parts [][]byte) {
+	g.queued = false
+	g.step.disp.layOut(parts, g.step.b.format[tensorWeights], g.findTokens, g.pullTokens)
+}
+
+// findTokens checks the reference with which src.mem starts.
+func (g *gpuRows) findTokens(_ int, src *source) error {
+	if src.tokens != nil && src.via != g.step.b.rank {
+		return checkReference(src.mem, 0)
+	}
+	return checkReference(src.mem, src.held*g.step.b.format.packed())
+}
+
+// allocate gives the received rows the caller's Destination, or memory from its allocator, or else memory of the pool.
+func (g *gpuRows) allocate() (err error) {
+	s := g.step
+	in := &s.in
+	switch {
+	case in.into.given():
+		in.table = in.into.table(&s.b.format, in.rows)
+	case g.allocator != nil && in.x.data == nil: // otherwise Reserve has promised memory of the pool
+		in.table, err = g.borrowTable(&s.b.format, in.rows)
+	default:
+		err = in.allocate()
+	}
+	return err
 }
 
 // packTokens builds the pack of each rank that is not in s.disp.inPlace, for the current routing. It waits for them, and for the staged tokens.
-func (s *stepState) packTokens() error {
-	g, plan, size := &s.gpu, &s.out.plan, s.b.format.packed()
+func (g *gpuRows) packTokens() error {
+	s := g.step
+	plan, size := &s.out.plan, s.b.format.packed()
 	g.starts = grow(g.starts, s.b.size+1)
 	g.starts[0] = 0
 	g.moves.Reset()
 	rows := 0
 	for r := range s.b.size {
 		if s.active.Has(r) && s.out.crossings.To(r) != nil {
-			rows = s.disp.relay.pack(r, rows)
+			rows = g.packRelayed(r, rows)
 		} else if !s.disp.inPlace.Has(r) {
 			last := -1
 			for _, id := range plan.Rows(r) {
@@ -106,21 +183,25 @@ func (s *stepState) packTokens() error {
 		g.columns = append(g.columns[:0], kernels.Column{Src: side(g.staged.data, size), Dst: side(g.packs.data, size), Bytes: uint64(size)})
 		g.exec.MoveRows(g.columns, &g.moves)
 	}
-	return s.finishOnGPU()
+	return g.finish()
 }
 
 // tokensFor returns the memory in which rank r finds its rows.
-func (s *stepState) tokensFor(r int) []byte {
-	if s.disp.inPlace.Has(r) {
-		return s.gpu.staged.data
+func (g *gpuRows) tokensFor(r int) []byte {
+	if g.step.disp.inPlace.Has(r) {
+		return g.staged.data
 	}
-	return s.gpu.pack(r)
+	return g.pack(r)
 }
 
 // pullTokens starts to read the rows of the other ranks, and copies the weights from their parts. layOut must have assigned the rows'
 // positions.
-func (s *stepState) pullTokens() error {
-	g, in, f, mem := &s.gpu, &s.in, &s.b.format, s.b.mem.dispatch
+func (g *gpuRows) pullTokens() error {
+	s := g.step
+	in, f, mem := &s.in, &s.b.format, s.b.mem.dispatch
+	if err := g.allocate(); err != nil {
+		return err
+	}
 	size, rows := f.packed(), 0
 	for r := range in.sources {
 		if src := &in.sources[r]; r != s.b.rank && (src.tokens == nil || src.via != s.b.rank) {
@@ -128,14 +209,14 @@ func (s *stepState) pullTokens() error {
 		}
 	}
 	// The caller of a step with a Destination may have queued more work by now, which the step must not wait for.
-	if err := g.roomForCopies(&g.pulled, rows*size, s.b.mayBorrowForCopies(g, s.active) && !g.into.given()); err != nil {
+	if err := g.roomForCopies(&g.pulled, rows*size, g.mayBorrowForCopies() && !s.in.into.given()); err != nil {
 		return err
 	}
-	if err := s.awaitBorrowed(); err != nil {
+	if err := g.awaitBorrowed(); err != nil {
 		return err
 	}
 	puller, err := mem.Executor(g.exec.Device)
-	if n := in.count + len(g.into.Counts); err == nil {
+	if n := in.count + len(s.in.into.Counts); err == nil {
 		err = cmp.Or(puller.Reserve(n), g.exec.Reserve(n))
 	}
 	if err != nil {
@@ -156,7 +237,7 @@ func (s *stepState) pullTokens() error {
 			continue
 		}
 		if r == s.b.rank {
-			g.from[r] = s.tokensFor(r)
+			g.from[r] = g.tokensFor(r)
 		} else {
 			g.from[r], room = room[:src.held*size], room[src.held*size:]
 			mem.Pull(r, src.mem, g.from[r])
@@ -164,7 +245,7 @@ func (s *stepState) pullTokens() error {
 		src.mem = nil
 	}
 	if s.disp.relay.used { // the rows are unpacked when those of the relays have arrived too
-		s.disp.relay.room = room
+		g.room = room
 		mem.QueuePulls(puller)
 		return nil
 	}
@@ -172,10 +253,10 @@ func (s *stepState) pullTokens() error {
 		return nil
 	}
 	viewed := s.b.readsPeersInPlace(s.active) && mem.ViewPulls(puller, g.from)
-	s.b.peerReads.noteDispatch(viewed)
+	s.b.mem.peerReads.noteDispatch(viewed)
 	g.queued = viewed || mem.QueuePulls(puller)
 	if g.queued {
-		s.queueUnpack(puller)
+		g.queueUnpack(puller)
 	}
 	return nil
 }
@@ -188,13 +269,16 @@ func checkReference(reference []byte, want int) error {
 	return nil
 }
 
-// unpackTokens moves the received rows to their final positions, unless that has happened within the exchange.
-func (s *stepState) unpackTokens() error {
-	g := &s.gpu
-	if !g.queued {
-		s.queueUnpack(g.exec)
+// gather moves the received rows to their final positions, unless that has happened within the exchange.
+func (g *gpuRows) gather(ctx context.Context) error {
+	if g.step.poisoned() {
+		return nil
 	}
-	err := s.finishOnGPU()
+	g.useStream(ctx)
+	if !g.queued {
+		g.queueUnpack(g.exec)
+	}
+	err := g.finish()
 	g.queued = false
 	g.staged.put()
 	g.packs.put()
@@ -203,17 +287,17 @@ func (s *stepState) unpackTokens() error {
 }
 
 // queueUnpack queues the work that takes the received rows and their counts to their final positions.
-func (s *stepState) queueUnpack(x *executor.Executor) {
-	g := &s.gpu
-	s.describeUnpack()
+func (g *gpuRows) queueUnpack(x *executor.Executor) {
+	g.describeUnpack()
 	x.MoveRows(g.columns, &g.moves)
-	x.Upload(bytesOf(g.into.Counts), g.counts)
+	x.Upload(bytesOf(g.step.in.into.Counts), g.counts)
 }
 
 // describeUnpack sets the columns, the moves and the counts with which the received rows reach their final positions. The sources
 // start with this rank and wrap around, so that the ranks do not all read the same GPU at the same time.
-func (s *stepState) describeUnpack() {
-	g, in, size := &s.gpu, &s.in, s.b.format.packed()
+func (g *gpuRows) describeUnpack() {
+	s := g.step
+	in, size := &s.in, s.b.format.packed()
 	g.moves.Reset()
 	for k := range in.sources {
 		r := (s.b.rank + k) % len(in.sources)
@@ -229,9 +313,9 @@ func (s *stepState) describeUnpack() {
 		c := &g.columns[i]
 		c.Src, c.Dst = c.Dst, c.Src
 	}
-	if g.into.ColumnMajor && s.b.cfg.FP8 {
+	if s.in.into.ColumnMajor && s.b.cfg.FP8 {
 		g.columns[tensorScales].BlockRows = uint64(s.b.cfg.blockRows(s.b.size))
 	}
-	g.counts = slices.Grow(g.counts[:0], len(g.into.Counts))[:len(g.into.Counts)]
+	g.counts = slices.Grow(g.counts[:0], len(s.in.into.Counts))[:len(s.in.into.Counts)]
 	clear(g.counts[copy(g.counts, in.counts):])
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 )
@@ -28,7 +27,7 @@ func loadKernels(c *Config) error {
 }
 
 // borrow gives m n bytes of the program's memory, and reports whether there was so much.
-func (g *gpuStep) borrow(m *rowMemory, n int) bool {
+func (g *gpuRows) borrow(m *rowMemory, n int) bool {
 	m.put()
 	if n == 0 {
 		return true
@@ -41,7 +40,7 @@ func (g *gpuStep) borrow(m *rowMemory, n int) bool {
 }
 
 // borrowTable takes each received tensor from the program, as an allocation of its own.
-func (g *gpuStep) borrowTable(f *format, rows int) (t table, _ error) {
+func (g *gpuRows) borrowTable(f *format, rows int) (t table, _ error) {
 	for i, size := range f {
 		if i == tensorWeights { // they stay on the host
 			continue
@@ -55,7 +54,7 @@ func (g *gpuStep) borrowTable(f *format, rows int) (t table, _ error) {
 }
 
 // roomForCopies gives m n bytes for copies of the peers' rows. If mayBorrow is set, it prefers the program's memory to growing the pool.
-func (g *gpuStep) roomForCopies(m *rowMemory, n int, mayBorrow bool) error {
+func (g *gpuRows) roomForCopies(m *rowMemory, n int, mayBorrow bool) error {
 	m.put()
 	if mayBorrow && !g.exec.HasRoom(n) && g.borrow(m, n) {
 		return nil
@@ -63,21 +62,21 @@ func (g *gpuStep) roomForCopies(m *rowMemory, n int, mayBorrow bool) error {
 	return m.getOnGPU(g.exec.Pool, n, false)
 }
 
-// mayBorrowForCopies reports whether the program's memory will do for copies from these ranks. Between hosts the pool is better, because
+// mayBorrowForCopies reports whether the program's memory will do for copies of the peers' rows. Between hosts the pool is better, because
 // it is registered with the RDMA adapters.
-func (b *Buffer) mayBorrowForCopies(g *gpuStep, ranks route.Ranks) bool {
-	return g.allocator != nil && b.onOneHost(ranks)
+func (g *gpuRows) mayBorrowForCopies() bool {
+	return g.allocator != nil && g.step.b.onOneHost(g.step.active)
 }
 
 // awaitBorrowed waits until the caller's stream has finished with the memory that the dispatch has borrowed.
-func (s *stepState) awaitBorrowed() error {
-	if !s.gpu.borrowed {
+func (g *gpuRows) awaitBorrowed() error {
+	if !g.borrowed {
 		return nil
 	}
-	mark, err := s.gpu.exec.Device.Mark(s.gpu.stream)
+	mark, err := g.exec.Device.Mark(g.stream)
 	if err != nil {
 		return err
 	}
 	defer mark.Release()
-	return mark.Wait(context.Background(), s.gpuLimit())
+	return mark.Wait(context.Background(), g.gpuLimit())
 }

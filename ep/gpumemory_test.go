@@ -68,7 +68,7 @@ func TestGPURoomForCopiesDoesNotGrowThePool(t *testing.T) {
 	gputest.Simulated(t)
 	onGPUs(t, 1, pg.Config{}, small(t, 1, 1, Fail), func(_ context.Context, _ *pg.World, buf *Buffer) error {
 		a := &busyAllocator{caller: gpuOf(buf)}
-		g := gpuStep{exec: must(buf.gpus().executor(buf.mem.dispatch.Pools(), nil, 0)), allocator: a, stream: a.caller.stream.Handle()}
+		g := gpuRows{exec: must(buf.mem.gpus().executor(buf.mem.dispatch.Pools(), nil, 0)), allocator: a, stream: a.caller.stream.Handle()}
 		var m rowMemory
 		defer m.put()
 		n := 1 << 10

@@ -43,5 +43,5 @@ func (b *Buffer) onOneHost(ranks route.Ranks) bool {
 
 // readsPeersInPlace reports whether this rank's kernels may try to read the GPU memory of these ranks.
 func (b *Buffer) readsPeersInPlace(ranks route.Ranks) bool {
-	return b.peerReads.allowed && b.onOneHost(ranks)
+	return b.mem.peerReads.allowed && b.onOneHost(ranks)
 }

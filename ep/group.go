@@ -60,18 +60,6 @@ type Exchange struct {
 	Take func(parts [][]byte)
 	// Digest must be equal on all ranks. If it differs, the group fails permanently on all ranks.
 	Digest uint64
-
-	fetch func(parts [][]byte) // starts the reads of rows on other hosts; it runs before Take (collectives.Blocks.OnAttached)
-
-	// replan prepares the half for the ranks over which an exchangeQueue is about to publish it. cause is the error of the previous
-	// attempt, or nil. It reports whether the queue should try to publish the half.
-	replan func(active route.Ranks, version uint64, cause error) bool
-
-	completed func() // an exchangeQueue calls it when the half is complete; it may be nil
-
-	// With a Buffer from New, the exchangeQueue sets these fields for the step.
-	lost     route.Ranks // the ranks whose loss was reported at this half
-	lastLoss *RankLost   // the latest loss that the queue has seen
 }
 
 // Result is the outcome of a pair, the same on all ranks.

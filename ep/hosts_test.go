@@ -22,6 +22,6 @@ func TestDefaultPlacementPrefersTheOwnHost(t *testing.T) {
 
 		x, err := parseInheritance(newInheritance(&Buffer{cfg: c.cfg}, inherited{}).encode())
 		require.NoError(t, err)
-		require.Equal(t, c.cfg.Placement, x.placement, name)
+		require.Equal(t, c.cfg.Placement, x.Placement, name)
 	}
 }

@@ -13,7 +13,7 @@ import (
 // descriptions of the rows, which the mutex describing guards.
 type inbound struct {
 	b       *Buffer
-	gpu     *gpuStep
+	path    rowPath
 	form    *resultForm
 	sources []source // by rank
 	entries []entry  // the entries of all sources, in rank order
@@ -30,6 +30,7 @@ type inbound struct {
 	counts []int32
 	blocks []Block
 
+	into    Destination // the caller's memory for the rows, if it has given any
 	x, y    rowMemory
 	table   table
 	results *rowMemory // the memory that holds the results, which is x or y; set by StartCombine
@@ -72,7 +73,7 @@ func (in *inbound) release() {
 	in.empty()
 	in.x.put()
 	in.y.put()
-	in.results = nil
+	in.results, in.into = nil, Destination{}
 }
 
 // padLostRank adds padding for the entries that a lost rank sent in the reused step, so that the other rows keep their positions.
@@ -196,26 +197,15 @@ func (in *inbound) commit(m *rowMemory, offset, rowBytes int) error {
 // reserve reserves address space for the given number of received rows, unless the step already has it.
 func (in *inbound) reserve(rows int) error {
 	n := in.b.format.offset(nTensors, rows, tensorAlign)
-	if n == len(in.x.data) {
+	if n > 0 && n == len(in.x.data) {
 		return nil
 	}
-	if in.gpu.exec != nil {
-		return in.x.getOnGPU(in.gpu.exec.Pool, n, true)
-	}
-	return in.x.get(in.b.mem.own, blocks.Received, n)
+	return in.path.alloc(&in.x, blocks.Received, n)
 }
 
 // allocate allocates the memory for the received rows.
-func (in *inbound) allocate() (err error) {
+func (in *inbound) allocate() error {
 	f := &in.b.format
-	if in.gpu.into.given() {
-		in.table = in.gpu.into.table(f, in.rows)
-		return nil
-	}
-	if in.gpu.allocator != nil && in.x.data == nil { // otherwise Reserve has promised memory of the pool
-		in.table, err = in.gpu.borrowTable(f, in.rows)
-		return err
-	}
 	if err := in.reserve(in.rows); err != nil {
 		return err
 	}
@@ -283,11 +273,7 @@ func (in *inbound) output() ([]byte, error) {
 		return in.y.data, nil
 	}
 	size := in.form.rowBytes()
-	if in.gpu.exec != nil {
-		err := in.y.getOnGPU(in.gpu.exec.Pool, in.rows*size, true)
-		return in.y.data, err
-	}
-	err := in.y.get(in.b.mem.combine, blocks.Results, in.rows*size)
+	err := in.path.alloc(&in.y, blocks.Results, in.rows*size)
 	if err == nil {
 		err = in.commit(&in.y, 0, size)
 	}
@@ -304,14 +290,19 @@ func (in *inbound) keep(y []byte) error {
 		defer callers.put()
 		in.y = rowMemory{}
 	}
-	if in.b.private != nil && !in.form.copied && in.x.startsAt(y) {
+	switch {
+	case !in.form.copied && in.x.startsAt(y):
 		in.results = &in.x
-		return nil
+	case in.y.startsAt(y):
+		in.results = &in.y
+	default:
+		return in.copyResults(y)
 	}
+	return nil
+}
+
+func (in *inbound) copyResults(y []byte) error {
 	in.results = &in.y
-	if in.y.startsAt(y) {
-		return nil
-	}
 	dst, err := in.output()
 	if err != nil {
 		return err

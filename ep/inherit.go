@@ -1,13 +1,13 @@
 package ep
 
 import (
-	"errors"
+	"bytes"
+	"encoding/json"
 	"fmt"
 	"slices"
 	"sync/atomic"
 
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -46,78 +46,29 @@ func (b *Buffer) Attached() []byte {
 	return slices.Clone(*b.inheritance.attached.Load())
 }
 
-func (l *inheritance) encode() []byte {
-	var e codec.Encoder
-	for _, f := range l.fields[:nFields-1] {
-		e.U64(f.value)
-	}
-	p := l.placement.Load()
-	e.U32(uint32(p.Experts))
-	e.U32(uint32(p.Ranks))
-	e.Bool(p.Spread)
-	e.Bool(p.Partial)
-	e.U64(p.Version)
-	e.Bool(p.PrimaryOnly)
-	putLists(&e, p.Replicas)
-	e.U32(uint32(len(p.Hosts)))
-	for _, host := range p.Hosts {
-		e.U64(host)
-	}
-	for _, word := range p.Drained {
-		e.U64(word)
-	}
-	e.U32(uint32(len(p.Shares)))
-	putLists(&e, p.Shares)
-	return append(e, *l.attached.Load()...)
-}
-
-// putLists encodes a number for each replica of each expert.
-func putLists(e *codec.Encoder, lists [][]int) {
-	for _, list := range lists {
-		e.U32(uint32(len(list)))
-		for _, x := range list {
-			e.U32(uint32(x))
-		}
-	}
-}
-
-func getLists(d *codec.Decoder, experts int) (lists [][]int) {
-	for len(lists) < experts && !d.Bad {
-		var list []int
-		for n := min(d.U32(), route.MaxRanks+1); n > 0 && !d.Bad; n-- {
-			list = append(list, int(d.U32()))
-		}
-		lists = append(lists, list)
-	}
-	return lists
-}
-
-// inherited is a decoded inheritance.
+// inherited is an inheritance as it travels: in JSON, followed by the attached bytes.
 type inherited struct {
-	fields    [nFields - 1]uint64
-	placement *route.Placement
+	Fields    [nFields - 1]uint64
+	Placement *route.Placement
 	attached  []byte
 }
 
+func (l *inheritance) encode() []byte {
+	x := inherited{Placement: l.placement.Load()}
+	for i := range x.Fields {
+		x.Fields[i] = l.fields[i].value
+	}
+	text, _ := json.Marshal(x) // it has only integers and booleans
+	return append(text, *l.attached.Load()...)
+}
+
 func parseInheritance(b []byte) (x inherited, err error) {
-	d := codec.Decoder{Rest: b}
-	for i := range x.fields {
-		x.fields[i] = d.U64()
+	d := json.NewDecoder(bytes.NewReader(b))
+	if err := d.Decode(&x); err != nil {
+		return x, err
 	}
-	p := &route.Placement{Experts: int(d.U32()), Ranks: int(d.U32()), Spread: d.Bool(), Partial: d.Bool(), Version: d.U64(), PrimaryOnly: d.Bool()}
-	p.Replicas = getLists(&d, p.Experts)
-	for n := min(d.U32(), route.MaxRanks+1); n > 0 && !d.Bad; n-- {
-		p.Hosts = append(p.Hosts, d.U64())
-	}
-	for i := range p.Drained {
-		p.Drained[i] = d.U64()
-	}
-	p.Shares = getLists(&d, int(d.U32()))
-	if d.Bad {
-		return x, errors.New("it is cut short")
-	}
-	x.placement, x.attached = p, d.Rest
-	return x, p.Validate()
+	x.attached = b[d.InputOffset():]
+	return x, x.Placement.Validate()
 }
 
 // inherit decodes the members' state on a replacement, and checks that cfg matches it. If cfg has no placement, it gets theirs.
@@ -130,14 +81,14 @@ func inherit(state []byte, cfg *Config, g *pg.Group) (inherited, error) {
 		return x, err
 	}
 	mine := cfg.fields()
-	for i, theirs := range x.fields {
+	for i, theirs := range x.Fields {
 		if mine[i].value != theirs {
 			return x, &ErrMismatch{Rank: g.Rank(), Field: mine[i].name, Theirs: mine[i].value, Want: theirs}
 		}
 	}
 	// if the group has grown, the inherited placement is outdated, and the members are about to set a new one too
-	if cfg.Placement == nil && x.placement.Ranks == g.Size() {
-		cfg.Placement = x.placement
+	if cfg.Placement == nil && x.Placement.Ranks == g.Size() {
+		cfg.Placement = x.Placement
 	}
 	return x, nil
 }

@@ -21,30 +21,51 @@ func cancelled(ctx context.Context) bool {
 	}
 }
 
-// holdIfEnding keeps back the poisoned combine of a step that is released during a panic, or after its context
-// was cancelled.
-func (s *stepState) holdIfEnding() {
-	p := s.b.private
-	if p == nil || p.err != nil || s.state == stateCombining {
-		return
+func (p *privateGroups) interrupt(ctx context.Context) error { return p.fail(ctx, ctx.Err()) }
+
+// abandon keeps back the poisoned combine of a step that is released during a panic, or after its context was
+// cancelled.
+func (p *privateGroups) abandon(s *stepState) {
+	// if the caller gave up after an argument was rejected, the other ranks get that reason
+	if shape, ok := errors.AsType[*ErrShape](s.argumentErr); ok {
+		s.rejectArgument(shape)
 	}
-	if cancelled(s.ctx) || bug.Panicking() {
+	s.rejectArgument(s.argumentErr)
+	s.giveUp(errReleased, ReasonReleased)
+	mayHold := p.err == nil && s.state != stateCombining
+	if mayHold && (cancelled(s.ctx) || bug.Panicking()) {
 		s.held = true
-		p.dispatch.port.OnCarryOn(s.b.sendHeld)
-		p.combine.port.OnCarryOn(s.b.sendHeld)
+		p.dispatch.g.Internal(portKey).OnCarryOn(p.sendHeld)
+		p.combine.g.Internal(portKey).OnCarryOn(p.sendHeld)
 	}
+	s.combineIfFailed()
 }
 
-// sendHeld undoes holdIfEnding for all steps. The caller may hold the Buffer's lock, so it uses a goroutine.
-func (c *bufferCore) sendHeld() {
-	c.private.combine.port.InBackground(func() {
-		c.progress.enter()
-		defer c.progress.leave()
-		for _, s := range c.live {
+func (p *privateGroups) forget(*stepState) {}
+
+// sendHeld queues the combines that abandon has kept back. The caller may hold the Buffer's lock, so it uses a
+// goroutine.
+func (p *privateGroups) sendHeld() {
+	p.combine.g.Internal(portKey).InBackground(func() {
+		p.core.progress.enter()
+		defer p.core.progress.leave()
+		for _, s := range p.core.steps.live {
 			if s.held && s.state < stateCombining {
 				s.held = false
 				s.combineIfFailed()
 			}
 		}
 	})
+}
+
+// finishAbandoned waits for the outcomes of the abandoned steps, so that they do not keep a Boundary from admitting
+// a rank. The Buffer's next call reports an error.
+func (p *privateGroups) finishAbandoned(ctx context.Context) {
+	lock := p.core.progress
+	if lock.callers.Load() > 0 { // another goroutine is in a step, which the Boundary will report
+		return
+	}
+	lock.enter()
+	defer lock.leave()
+	_ = p.core.steps.driveAbandoned(ctx, true)
 }

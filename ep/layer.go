@@ -24,7 +24,7 @@ func (b *Buffer) checkLayer() error {
 	switch {
 	case b.layer < 0 || b.layer > lockstep.MaxLayer+1:
 		return fmt.Errorf("ep: the layer number is %d, but must be from 0 to %d", b.layer-1, lockstep.MaxLayer)
-	case b.layer != 0 && b.positions.port == nil:
+	case b.layer != 0 && b.group == nil:
 		return errors.New("ep: layer numbers do not work with the caller's own Group: use New")
 	}
 	return nil
@@ -32,7 +32,6 @@ func (b *Buffer) checkLayer() error {
 
 // positions follows a rank's place in its program, for all Buffers that share an order of steps.
 type positions struct {
-	port      port   // nil if the group is the caller's own implementation
 	iteration uint64 // that of the last step
 	next      uint32 // the position of the next step, unless a Boundary comes first
 	trust     lockstep.Trust
@@ -56,10 +55,10 @@ type stepPlace struct {
 func (p *stepPlace) begin(valid bool) {
 	b := p.step.b
 	at := &b.positions
-	if at.port == nil {
+	if b.group == nil {
 		return
 	}
-	iteration, boundary, admitted := at.port.Place()
+	iteration, boundary, admitted := b.group.Internal(portKey).Place()
 	p.boundary, p.begins = boundary, iteration != at.iteration
 	if p.begins {
 		at.iteration, at.next = iteration, 0
@@ -93,7 +92,7 @@ func (p *stepPlace) compare(claims []lockstep.Claim) (disputed bool, err error) 
 	if v.Wrong.Empty() || !v.Right.Has(own) { // only the majority knows its layer's placement
 		return true, nil
 	}
-	if !v.Probation && p.step.b.positions.port.Needed(v.Wrong) {
+	if !v.Probation && p.step.b.group.Internal(portKey).Needed(v.Wrong) {
 		return true, nil
 	}
 	eviction := &lockstep.Eviction{Why: map[int]string{}, Probation: v.Probation}
@@ -112,7 +111,7 @@ func (p *stepPlace) completed() {
 	at.trust = at.trust.After(s, p.begins)
 	together := s.Trusted && s.Aligned && s.Odd == 0
 	if behind := s.Boundary - p.claim.Boundary; together && behind != 0 {
-		at.port.AlignBoundaries(p.boundary, p.boundary+uint64(behind))
+		p.step.b.group.Internal(portKey).AlignBoundaries(p.boundary, p.boundary+uint64(behind))
 	}
 }
 

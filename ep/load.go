@@ -1,10 +1,10 @@
 package ep
 
 import (
-	"context"
-	"errors"
 	"fmt"
 	"strings"
+
+	"github.com/serry-project/serry/ep/route"
 )
 
 // LoadExperts makes sure that the program has the weights of Experts, by calling pg.Config.LoadExperts with
@@ -19,43 +19,45 @@ import (
 // If loading fails, this rank leaves the Buffer, and is a lost rank for the others. LoadExperts needs a
 // Buffer from New. Do not use it with package elastic, which moves the weights itself.
 func (b *Buffer) LoadExperts(name string) error {
-	switch {
-	case b.closed:
+	if b.closed {
 		return ErrClosed
-	case b.private == nil:
-		return errors.New("ep: LoadExperts needs a Buffer from New")
+	}
+	groups, err := b.needsNew("LoadExperts")
+	if err != nil {
+		return err
+	}
+	return b.loader.load(groups, name, b.cfg.Placement)
+}
+
+// loader has the program load the experts of one Buffer, and tells the group what a replacement must load.
+type loader struct {
+	name string // of the weights, or "" before the first load
+}
+
+func (l *loader) load(groups *privateGroups, name string, p *route.Placement) error {
+	switch {
 	case name == "" || strings.ContainsRune(name, 0):
 		return fmt.Errorf("ep: the name of the experts is %q: it must not be empty or have a zero byte", name)
-	case b.weightsName != "" && b.weightsName != name:
-		return fmt.Errorf("ep: this buffer has loaded its experts as %q already", b.weightsName)
-	case b.private.err != nil:
-		return b.private.err
+	case l.name != "" && l.name != name:
+		return fmt.Errorf("ep: this buffer has loaded its experts as %q already", l.name)
+	case groups.err != nil:
+		return groups.err
 	}
-	port := b.private.dispatch.port
+	port := groups.dispatch.g.Internal(portKey)
 	if err := port.CheckLoad(name); err != nil {
 		return fmt.Errorf("ep: %w", err)
 	}
-	b.weightsName = name
-	byRank := make([][]int, b.size)
-	for expert, holders := range b.cfg.Placement.Replicas {
+	l.name = name
+	byRank := make([][]int, p.Ranks)
+	for expert, holders := range p.Replicas {
 		for _, rank := range holders {
 			byRank[rank] = append(byRank[rank], expert)
 		}
 	}
-	if err := port.LoadExperts(name, byRank); err != nil {
-		err = fmt.Errorf("ep: rank %d has left the buffer: %w", b.rank, err)
-		b.progress.enter()
-		defer b.progress.leave()
-		b.leave(err)
-		return err
+	err := port.LoadExperts(name, byRank)
+	if err != nil {
+		err = fmt.Errorf("ep: rank %d has left the buffer: %w", groups.core.rank, err)
+		groups.leave(err)
 	}
-	return nil
-}
-
-// leave makes this rank a lost rank of a Buffer from New. Its later steps fail with why.
-func (b *Buffer) leave(why error) {
-	b.private.err = why
-	// Quit does not wait for other ranks, so it needs no deadline.
-	_, _ = b.private.dispatch.port.Quit(context.Background())
-	_, _ = b.private.combine.port.Quit(context.Background())
+	return err
 }

@@ -6,16 +6,47 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/device/host"
+	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/compute/blocks"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/executor"
 )
 
-// sharedMemory holds the allocators from which a Buffer takes memory for rows. Its fields are nil if the Group is the caller's own
-// implementation.
-type sharedMemory struct {
+// memory is where a Buffer keeps rows, and which peers can read them there. The allocators are nil if the Group is the
+// caller's own implementation.
+type memory struct {
 	dispatch, combine *collectives.Blocks // for the rows that peers read in each half
 	own               *collectives.Blocks // for received rows and sums; if nil, those are on the Go heap
+	readers           route.Ranks         // the ranks whose headers have shown that they can read this rank's memory
+
+	onGPUs    *gpus // see gpus
+	peerReads peerReads
+	locator   gpu.Locator // for one call at a time
+}
+
+// noteReader records whether a rank can read rows straight from this rank's memory. It cannot if its program has wrapped the Group in a
+// type of its own, which hides the shared memory.
+func (m *memory) noteReader(r int, h *header) {
+	if h.onGPU() {
+		m.peerReads.noteHeader(r, h)
+	}
+	if h.flags&flagReads != 0 {
+		m.readers.Add(r)
+	} else {
+		m.readers.Del(r)
+	}
+}
+
+// readsInPlace reports whether rank r should read its rows from this rank's memory, instead of getting a copy in its part. inline and
+// shared are the sizes of the part in the two forms.
+func (m *memory) readsInPlace(r int, from *collectives.Blocks, inline, shared int) bool {
+	return from != nil && inline > shared && m.readers.Has(r) && (from.Local(r) || !from.Inline(inline))
+}
+
+func (m *memory) close() {
+	if m.onGPUs != nil {
+		m.onGPUs.close()
+	}
 }
 
 // rowMemory is memory for rows, which is valid from a call of get until put. It is either a block of shared memory, or private memory that

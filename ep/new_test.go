@@ -474,9 +474,9 @@ func FuzzSharedParts(f *testing.F) {
 	}
 	b := randomBatch(1, 0, 0, &cfg, 5)
 	f.Fuzz(func(t *testing.T, combine bool, at uint8, change []byte) {
-		x := &buf.steps[0].disp.Exchange
+		x := &buf.steps.all[0].disp.Exchange
 		if combine {
-			x = &buf.steps[0].comb.Exchange
+			x = &buf.steps.all[0].comb.Exchange
 		}
 		take := x.Take
 		x.Take = func(parts [][]byte) {

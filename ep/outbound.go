@@ -6,8 +6,6 @@ import (
 
 	"github.com/serry-project/serry/ep/internal/relay"
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/compute/blocks"
-	"github.com/serry-project/serry/internal/compute/vec"
 )
 
 // outbound holds this rank's own batch in one step: a copy of its tokens, and their routing. It belongs to the step.
@@ -34,38 +32,17 @@ type outbound struct {
 	dispatched []float32 // for each token, the sum of the weights whose experts were live at dispatch; used only for PerRank with Renormalise
 }
 
-// stage copies a validated batch, so that the caller can reuse its memory while peers read the tokens.
-func (o *outbound) stage(in *Batch, tokens int) error {
-	b := o.b
-	o.tokens, o.reused = tokens, in.Routing
+// copyRouting copies the ids and the weights of a validated batch, which must be on the host.
+func (o *outbound) copyRouting(in *Batch) {
+	o.reused = in.Routing
 	o.copyExperts(in)
 	o.weights, o.weighted = append(o.weights[:0], in.Weights...), len(in.Weights) == len(o.experts)
-	if !o.weighted && b.cfg.Layout == PerRank {
+	if !o.weighted && o.b.cfg.Layout == PerRank {
 		for range o.experts {
 			o.weights = append(o.weights, 1)
 		}
 		o.weighted = true
 	}
-	if b.cfg.GPU {
-		err := o.mem.alloc(nil, blocks.Tokens, tokens*b.format[tensorWeights])
-		o.rows = table{tensorWeights: o.mem.data}
-		return err
-	}
-	if err := o.mem.alloc(b.mem.dispatch, blocks.Tokens, b.format.offset(nTensors, tokens, tensorAlign)); err != nil {
-		return err
-	}
-	o.rows.cut(&b.format, o.mem.data, tokens, tensorAlign)
-	x, scales := o.rows[tensorX], As[float32](o.rows[tensorScales])
-	if !b.cfg.FP8 || in.X.DType == F8E4M3 {
-		vec.Move(x, in.X.Data, len(x))
-	} else if err := CastFP8(x, scales, in.X, b.cfg.Hidden, b.cfg.RoundScales); err != nil {
-		return err
-	}
-	copy(scales, in.Scales)
-	for i, extra := range in.Extra {
-		vec.Copy(o.rows[tensorExtra+i], extra)
-	}
-	return nil
 }
 
 // copyExperts sets o.experts from a batch whose ids are on the host.
@@ -103,8 +80,8 @@ func (o *outbound) route() (reason Reason, a, b uint32, err error) {
 	c := &o.b.cfg
 	table, lost := o.chooseTable(), route.Ranks{}
 	if r := o.reused; r != nil {
-		lost = r.active.Minus(o.b.active)
-		joined := o.b.active.Minus(r.active)
+		lost = r.active.Minus(o.b.routes.active)
+		joined := o.b.routes.active.Minus(r.active)
 		if r.placement != o.b.plDigest || !joined.Empty() || !lost.Empty() && (c.Policy != Continue || r.policy != Continue) {
 			return ReasonStaleRouting, 0, 0, ErrStaleRouting
 		}
@@ -222,7 +199,7 @@ func (o *outbound) putRows(dst []byte, rank int) (at int) {
 // that are on a GPU.
 func (o *outbound) eachRow(rank int, f func(row []byte)) {
 	for i, size := range o.b.format {
-		if size == 0 || o.b.cfg.GPU && i != tensorWeights {
+		if len(o.rows[i]) == 0 {
 			continue
 		}
 		last := -1

@@ -3,7 +3,6 @@ package ep
 import (
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/compute/gpu"
-	"github.com/serry-project/serry/internal/compute/vec"
 )
 
 // Output holds the memory that Result writes on success. Nil fields are skipped. The sums go to one of Y, YBF16 and YTensor.
@@ -61,24 +60,22 @@ func (out *Output) check(f *resultForm, tokens, topK int) ([]byte, error) {
 }
 
 // checkOutput calls Output.check with the step's shape. It also checks that out is in the right kind of memory.
-func (s *stepState) checkOutput(out *Output) ([]byte, error) {
+func (c *combineHalf) checkOutput(out *Output) ([]byte, error) {
+	s := c.step
 	y, err := out.check(&s.form, s.out.tokens, s.b.cfg.TopK)
 	if err == nil && gpu.Loaded() {
-		err = s.locateOutput(out, y)
+		err = s.where.output(out, y, &s.form)
 	}
 	return y, err
 }
 
-// write fills out once the step has succeeded. y is the slice of out that receives the sums. It returns how many tokens miss an expert.
-func (s *stepState) write(out *Output, y []byte) (tainted int) {
-	if !s.sums.direct {
-		vec.Move(y, s.sums.staged.data, len(y))
-	}
+// reportMissing fills out with the missing experts of a step that has succeeded. It returns how many tokens miss one.
+func (o *outbound) reportMissing(out *Output) (tainted int) {
 	for i := range out.MissingExperts {
 		out.MissingExperts[i] = -1
-		if s.out.plan.Owner[i] == route.Lost {
-			out.MissingExperts[i] = s.out.experts[i]
+		if o.plan.Owner[i] == route.Lost {
+			out.MissingExperts[i] = o.experts[i]
 		}
 	}
-	return s.out.plan.Loss(s.out.weights, out.Missing, out.LostMass)
+	return o.plan.Loss(o.weights, out.Missing, out.LostMass)
 }

@@ -5,11 +5,21 @@ import (
 	"fmt"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/ep/route"
 )
 
+// stepHalf is what the dispatch and the combine of a step have in common.
+type stepHalf struct {
+	queuedExchange
+	step    *stepState
+	inPlace route.Ranks          // the ranks that read rows straight from this rank's memory
+	fetch   func(parts [][]byte) // starts the reads of rows on other hosts or GPUs; it runs before Take
+	raw     [headerBytes]byte    // a private copy of the header that is being parsed
+}
+
 // header returns the header fields that all of this rank's parts in a half have in common.
-func (s *stepState) header(h half) header {
-	b := s.b
+func (x *stepHalf) header(h half) header {
+	s, b := x.step, x.step.b
 	return header{half: h, flags: b.flags(), dtype: s.form.dtype, tokens: uint32(s.out.tokens), hidden: uint32(s.form.hidden),
 		topK: uint32(b.cfg.TopK), experts: uint32(b.cfg.Experts), config: b.cfgDigest, placement: b.plDigest, version: s.version}
 }
@@ -22,7 +32,7 @@ func (b *Buffer) flags() (flags uint8) {
 	if b.cfg.GPU {
 		flags |= flagOnGPU
 	}
-	if b.cfg.GPU && b.peerReads.wantsPacks() {
+	if b.cfg.GPU && b.mem.peerReads.wantsPacks() {
 		flags |= flagPacks
 	}
 	if b.topology.relays {
@@ -31,32 +41,12 @@ func (b *Buffer) flags() (flags uint8) {
 	return flags
 }
 
-// noteReader records whether a rank can read rows straight from this rank's memory. It cannot if its program has wrapped the Group in a
-// type of its own, which hides the shared memory.
-func (b *Buffer) noteReader(r int, h *header) {
-	b.topology.noteHeader(r, h)
-	if h.onGPU() {
-		b.peerReads.noteHeader(r, h)
-	}
-	if h.flags&flagReads != 0 {
-		b.inPlaceReaders.Add(r)
-	} else {
-		b.inPlaceReaders.Del(r)
-	}
-}
-
-// readsInPlace reports whether rank r should read its rows from this rank's memory, instead of getting a copy in its part. inline and
-// shared are the sizes of the part in the two forms.
-func (b *Buffer) readsInPlace(r int, mem *collectives.Blocks, inline, shared int) bool {
-	return mem != nil && inline > shared && b.inPlaceReaders.Has(r) && (mem.Local(r) || !mem.Inline(inline))
-}
-
-// fetchWith arranges for fetch to be called if the current exchange has rows that must be read. It is called from Fill.
-func (b *Buffer) fetchWith(mem *collectives.Blocks, fetch func(parts [][]byte)) {
-	if b.cfg.GPU {
-		mem.WillPull(fetch)
+// announceFetch arranges for x.fetch to be called if the current exchange has rows that must be read. It is called from Fill.
+func (x *stepHalf) announceFetch(mem *collectives.Blocks) {
+	if x.step.b.cfg.GPU {
+		mem.WillPull(x.fetch)
 	} else if mem != nil {
-		mem.OnAttached(fetch)
+		mem.OnAttached(x.fetch)
 	}
 }
 
@@ -91,9 +81,10 @@ func sharedRows(mem *collectives.Blocks, r int, offset, skip, n uint64) ([]byte,
 
 // trimParts drops the parts beyond the placement's ranks. The group passes a part for every rank up to its capacity, including ranks that
 // may join later.
-func (s *stepState) trimParts(parts [][]byte) [][]byte { return parts[:s.b.size] }
+func (x *stepHalf) trimParts(parts [][]byte) [][]byte { return parts[:x.step.b.size] }
 
 // sameHost reports whether the step spans several hosts, and rank r is on this rank's.
-func (s *stepState) sameHost(r int) bool {
+func (x *stepHalf) sameHost(r int) bool {
+	s := x.step
 	return s.hosts != nil && s.hosts.Of(r) == s.hosts.Of(s.b.rank)
 }

@@ -6,7 +6,7 @@ package ep
 // poisoned parts from then on. All ranks then derive the same agreedErr from the headers that they receive.
 type stepErrors struct {
 	rank     int  // this rank
-	explains bool // poisoned parts have room for a text, which needs a Buffer from New
+	explains bool // poisoned parts have room for a text, see limits.terse
 
 	agreedErr        error // follows from the headers, so it is the same on all ranks
 	failedInDispatch bool  // agreedErr was found in the dispatch half
@@ -37,6 +37,16 @@ func (e *stepErrors) rejectArgument(err error) {
 		e.setLocalErr(err, ReasonDType, uint32(arg.has), uint32(arg.want))
 	case *errLocation:
 		e.setLocalErr(err, ReasonInput, 0, 0)
+	}
+}
+
+// setMemoryErr calls setLocalErr for an error in copying rows, if it is not nil. That is a lack of memory, unless the
+// caller's stream cannot be used.
+func (e *stepErrors) setMemoryErr(err error) {
+	if refusesStream(err) {
+		e.setLocalErr(err, ReasonInput, 0, 0)
+	} else if err != nil {
+		e.setLocalErr(err, ReasonMemory, 0, 0)
 	}
 }
 

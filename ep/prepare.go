@@ -59,14 +59,14 @@ func (f *resultForm) describes(h *header) bool {
 // PrepareCombine sets the options of this step's combine, between Recv and StartCombine. If it changes the size of the results, the memory
 // that an earlier call of YTensor returned becomes invalid. It needs a Buffer from New. After an error nothing has changed.
 func (h Handle) PrepareCombine(o CombineOptions) error {
-	lock := h.enter()
+	s, lock, err := h.enter()
 	defer lock.leave()
-	s, err := h.usable()
+	if err == nil {
+		_, err = s.b.needsNew("PrepareCombine")
+	}
 	switch {
 	case err != nil:
 		return err
-	case s.b.private == nil:
-		return errors.New("ep: PrepareCombine needs a Buffer from New")
 	case s.state != stateReceived:
 		return fmt.Errorf("%w: PrepareCombine must come between Recv and StartCombine", ErrOutOfStep)
 	}
@@ -78,7 +78,7 @@ func (h Handle) PrepareCombine(o CombineOptions) error {
 	if s.poisoned() { // the step has failed, so the options will not be used
 		o.Skip, form.bias, form.sums = nil, [2][]byte{}, nil
 	}
-	if err := s.checkOptions(&form, o.Skip); err != nil {
+	if err := s.comb.checkOptions(&form, o.Skip); err != nil {
 		return err
 	}
 	if form.rowBytes() != s.form.rowBytes() {
@@ -89,7 +89,8 @@ func (h Handle) PrepareCombine(o CombineOptions) error {
 }
 
 // checkOptions validates CombineOptions against the step.
-func (s *stepState) checkOptions(form *resultForm, skip []uint8) error {
+func (c *combineHalf) checkOptions(form *resultForm, skip []uint8) error {
+	s := c.step
 	switch {
 	case form.hidden < 1 || form.hidden > maxHidden || !isRowType(form.dtype):
 		return fmt.Errorf("ep: the results have %d elements of %v, want 1 to %d of f32, bf16 or f16", form.hidden, form.dtype, maxHidden)
@@ -104,7 +105,7 @@ func (s *stepState) checkOptions(form *resultForm, skip []uint8) error {
 	case len(skip) > 0 && len(skip) != len(s.out.experts):
 		return &ErrShape{Arg: "skip", Len: len(skip), Want: len(s.out.experts)}
 	}
-	p, size := s.locationChecker(), form.dtype.Size()
+	p, size := s.where.begin(), form.dtype.Size()
 	for _, bias := range form.bias {
 		if len(bias) > 0 && len(bias) != s.out.tokens*form.rowBytes() {
 			return &ErrShape{Arg: "bias", Len: len(bias) / size, Want: s.out.tokens * form.hidden}

@@ -33,7 +33,7 @@ const (
 // Waking a thread would slow a small blocking step, and C and Python make such a step from the same calls as an
 // overlapped one. So a call wakes the goroutine only if the program has recently overlapped work with a step.
 type progress struct {
-	core    *bufferCore
+	groups  *privateGroups
 	callers atomic.Int32 // the calls that hold mu, or wait for it
 	wakeup  chan struct{}
 
@@ -61,7 +61,7 @@ func (p *progress) leave() {
 	if p == nil {
 		return
 	}
-	next, wake := p.core.handOver(), false
+	next, wake := p.groups.handOver(), false
 	p.leftAt = time.Time{}
 	if next == waiting {
 		p.leftAt, wake, p.eager = time.Now(), p.eager > 0, max(p.eager-1, 0)
@@ -73,7 +73,7 @@ func (p *progress) leave() {
 	p.mu.Unlock()
 	p.callers.Add(-1)
 	if start {
-		p.core.private.dispatch.port.InBackground(p.run)
+		p.groups.dispatch.g.Internal(portKey).InBackground(p.run)
 	} else if wake {
 		select {
 		case p.wakeup <- struct{}{}:
@@ -94,7 +94,7 @@ func (p *progress) run() {
 		switch next, queue := p.step(); {
 		case next == moving:
 		case next == waiting:
-			queue.port.Sleep(changed)
+			queue.g.Internal(portKey).Sleep(changed)
 		case next == idle && p.retire():
 			return
 		default:
@@ -109,13 +109,13 @@ func (p *progress) run() {
 
 func (p *progress) tryLock() bool { return p.callers.Load() == 0 && p.mu.TryLock() }
 
-// step calls bufferCore.serve, unless the program is in a call.
+// step calls privateGroups.serve, unless the program is in a call.
 func (p *progress) step() (activity, *exchangeQueue) {
 	if !p.tryLock() {
 		return watching, nil
 	}
 	defer p.mu.Unlock()
-	return p.core.serve()
+	return p.groups.serve()
 }
 
 // retire counts an idle turn, and reports whether the goroutine must end.
@@ -125,6 +125,6 @@ func (p *progress) retire() bool {
 	}
 	defer p.mu.Unlock()
 	p.unused++
-	p.running = p.unused < idleWatches && !p.core.closed
+	p.running = p.unused < idleWatches && !p.groups.core.closed
 	return !p.running
 }

@@ -5,7 +5,6 @@ import (
 	"iter"
 	"maps"
 	"runtime/debug"
-	"strings"
 	"sync"
 	"time"
 
@@ -74,7 +73,7 @@ func (w *world) overNew(t tester, f func(ctx context.Context, rank int, open ope
 			f(ctx, rank, func(cfg Config) (*Buffer, error) {
 				buf, err := New(ctx, joined.Group, cfg)
 				if err == nil && w.at != nil {
-					buf.g = &mortal{Group: buf.g, rank: g}
+					buf.backend = &mortal{backend: buf.backend, rank: g, seqs: map[*stepState]uint64{}}
 				}
 				return buf, err
 			})
@@ -90,46 +89,38 @@ func (w *world) overNew(t tester, f func(ctx context.Context, rank int, open ope
 
 // mortal lets a rank with a Buffer from New die at the points of the fake group.
 type mortal struct {
-	Group
+	backend
 	rank    *fakeGroup
 	started uint64
+	seqs    map[*stepState]uint64
 }
 
-// around passes the points before and after a call of step seq, and those named in the middle.
-func (m *mortal) around(seq uint64, points string, call func()) {
-	names := strings.Fields(points)
-	m.rank.point(seq, names[0])
-	call()
-	for _, name := range names[1:] {
-		m.rank.point(seq, name)
+// around passes the first of the points before a call for step s, and the others after it.
+func (m *mortal) around(ctx context.Context, s *stepState, call func(context.Context, *stepState) error, points ...string) error {
+	m.rank.point(m.seqs[s], points[0])
+	err := call(ctx, s)
+	for _, name := range points[1:] {
+		m.rank.point(m.seqs[s], name)
 	}
+	return err
 }
 
-type mortalPair struct {
-	Pair
-	m   *mortal
-	seq uint64
-}
-
-func (m *mortal) StartPair(ctx context.Context, x *Exchange) (p Pair, err error) {
+func (m *mortal) startDispatch(ctx context.Context, s *stepState) error {
 	m.started++
-	m.around(m.started, "start.before fill.dispatch start.after", func() { p, err = m.Group.StartPair(ctx, x) })
-	return mortalPair{p, m, m.started}, err
+	m.seqs[s] = m.started
+	return m.around(ctx, s, m.backend.startDispatch, "start.before", "fill.dispatch", "start.after")
 }
 
-func (p mortalPair) Dispatched(ctx context.Context) (err error) {
-	p.m.around(p.seq, "dispatched.before dispatched.after", func() { err = p.Pair.Dispatched(ctx) })
-	return err
+func (m *mortal) awaitDispatch(ctx context.Context, s *stepState) error {
+	return m.around(ctx, s, m.backend.awaitDispatch, "dispatched.before", "dispatched.after")
 }
 
-func (p mortalPair) StartCombine(ctx context.Context, x *Exchange) (err error) {
-	p.m.around(p.seq, "combine.before fill.combine combine.after", func() { err = p.Pair.StartCombine(ctx, x) })
-	return err
+func (m *mortal) startCombine(ctx context.Context, s *stepState) error {
+	return m.around(ctx, s, m.backend.startCombine, "combine.before", "fill.combine", "combine.after")
 }
 
-func (p mortalPair) Combined(ctx context.Context) (r Result, err error) {
-	p.m.around(p.seq, "combined.before combined.after", func() { r, err = p.Pair.Combined(ctx) })
-	return r, err
+func (m *mortal) awaitCombine(ctx context.Context, s *stepState) error {
+	return m.around(ctx, s, m.backend.awaitCombine, "combined.before", "combined.after")
 }
 
 // withBuffers runs f on every rank with an open Buffer.
@@ -155,4 +146,4 @@ func allFromOpen(t tester, w *world, cfg Config, f func(ctx context.Context, buf
 	runner(w.overOpen).withBuffers(t, cfg, f)
 }
 
-func fromOpen(buf *Buffer) bool { return buf.private == nil }
+func fromOpen(buf *Buffer) bool { return buf.limits.fixed }

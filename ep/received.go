@@ -70,9 +70,8 @@ func (h Handle) Extra(i int) []byte {
 //
 // If that memory cannot be allocated, the step has failed, and the caller should call Fail to tell all ranks.
 func (h Handle) YTensor() (Tensor, error) {
-	lock := h.enter()
+	s, lock, err := h.enter()
 	defer lock.leave()
-	s, err := h.usable()
 	switch {
 	case err != nil:
 		return Tensor{}, err
@@ -80,9 +79,7 @@ func (h Handle) YTensor() (Tensor, error) {
 		return Tensor{}, ErrOutOfStep
 	}
 	y, err := s.in.output()
-	if err != nil {
-		s.setLocalErr(err, ReasonMemory, 0, 0)
-	}
+	s.setMemoryErr(err)
 	return Tensor{DType: s.form.dtype, Data: y}, err
 }
 
@@ -90,9 +87,8 @@ func (h Handle) YTensor() (Tensor, error) {
 // have arrived. It needs the layout Padded, whose size is known in advance. If there is no memory, the step fails on all ranks.
 // The contents are undefined until Recv has returned.
 func (h Handle) Reserve() (x []byte, scales []float32, err error) {
-	lock := h.enter()
+	s, lock, err := h.enter()
 	defer lock.leave()
-	s, err := h.usable()
 	if err != nil {
 		return nil, nil, err
 	}
@@ -100,15 +96,12 @@ func (h Handle) Reserve() (x []byte, scales []float32, err error) {
 	if b.cfg.Layout != Padded || s.state > stateReceived {
 		return nil, nil, fmt.Errorf("%w: Reserve needs the layout Padded, and must come before combine", ErrOutOfStep)
 	}
-	if b.cfg.GPU && s.gpu.exec == nil {
-		return nil, nil, s.knownErr()
-	}
 	rows := len(b.residents) * b.cfg.blockRows(b.size)
 	if rows > maxEntries {
 		return nil, nil, &ErrOverflow{Rows: rows, Max: maxEntries}
 	}
-	if s.gpu.into.given() {
-		return s.gpu.into.X, s.gpu.into.Scales, nil
+	if s.in.into.given() {
+		return s.in.into.X, s.in.into.Scales, nil
 	}
 	if err := s.in.reserve(rows); err != nil {
 		return nil, nil, err
@@ -122,14 +115,14 @@ func (h Handle) Reserve() (x []byte, scales []float32, err error) {
 // or YTensor, or the result of Reserve. Keeping the received rows also keeps their scales, their extra tensors and, in host memory,
 // their weights. Keep needs a Buffer from New.
 func (h Handle) Keep(rows []byte) (free func(), err error) {
-	lock := h.enter()
+	s, lock, _ := h.enter()
 	defer lock.leave()
-	s := h.peek()
 	if s == nil {
 		return nil, ErrStale
 	}
+	_, err = s.b.needsNew("Keep")
 	for _, m := range [...]*rowMemory{&s.in.x, &s.in.y} {
-		if s.b.private != nil && m.startsAt(rows) {
+		if err == nil && m.startsAt(rows) {
 			return m.share(), nil
 		}
 	}

@@ -77,7 +77,7 @@ func (c cluster) run(t *testing.T, cfg Config, f func(ctx context.Context, w *pg
 			t.Cleanup(func() { _ = w.Close() })
 			buf, err := New(ctx, w.Group, c.configure(t, cfg, rank))
 			if err == nil && c.gpu {
-				t.Cleanup(buf.gpus().close)
+				t.Cleanup(buf.mem.gpus().close)
 			}
 			if err == nil {
 				err = f(ctx, w, buf)
@@ -116,7 +116,7 @@ func (c cluster) checkRelayedLayouts(t *testing.T, hidden, cases int) int {
 			for step := 0; step < 2 && err == nil; step++ {
 				tokens := []int{20, 1, 0, 33, 9}[(w.Rank()+step+i)%5]
 				_, err = checkedStep(ctx, buf, randomBatch(1, uint64(w.Rank()), uint64(step), &buf.cfg, tokens))
-				if buf.steps[0].disp.relay.used {
+				if buf.steps.all[0].disp.relay.used {
 					relayed.Add(1)
 				}
 			}
@@ -185,7 +185,7 @@ func TestLostRelayCostsOnlyItsOwnResults(t *testing.T) {
 			if w.Rank() == 1 { // it must not send its sums before it leaves
 				buf.progress.callers.Add(1)
 				defer buf.progress.callers.Add(-1)
-				buf.private.dispatch.port.WhileWaiting(nil)
+				buf.group.Internal(portKey).WhileWaiting(nil)
 			}
 			combine1, result1 := startStep(ctx, buf, next(1))
 			combine2, result2 := startStep(ctx, buf, next(2))
@@ -194,7 +194,7 @@ func TestLostRelayCostsOnlyItsOwnResults(t *testing.T) {
 			}
 			must(w.Barrier(ctx))
 			if w.Rank() == 1 {
-				if !buf.steps[0].comb.relay.serves(0) {
+				if !buf.steps.all[0].comb.relay.serves(0) {
 					return errors.New("it is not the relay of rank 0")
 				}
 				return buf.Close(ctx)
@@ -205,7 +205,7 @@ func TestLostRelayCostsOnlyItsOwnResults(t *testing.T) {
 				}
 			}
 			_, err := checkedStep(ctx, buf, next(3))
-			if err == nil && c.hosts[w.Rank()] < 2 && !buf.steps[0].disp.relay.used {
+			if err == nil && c.hosts[w.Rank()] < 2 && !buf.steps.all[0].disp.relay.used {
 				return errors.New("the survivors use no relay")
 			}
 			return err
@@ -295,7 +295,7 @@ func FuzzCrossing(f *testing.F) {
 	f.Add(uint32(9), append(make([]byte, headerBytes+2*partAlign), 0b101, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0))
 	f.Add(uint32(1<<32-1), []byte{})
 	s := &stepState{b: &Buffer{bufferCore: &bufferCore{}, size: 3}, hosts: relay.NewHosts([]uint64{0, 0, 1}, route.All(3))}
-	s.disp.relay.bind(s)
+	s.disp.bind(s)
 	f.Fuzz(func(t *testing.T, tokens uint32, part []byte) {
 		h, src := header{flags: flagShared | flagRelayed, tokens: tokens}, relayed{}
 		s.disp.relay.begin()

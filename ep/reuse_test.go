@@ -11,7 +11,7 @@ import (
 
 // holdUp makes a rank wait, just before it reads the results of its first step, until a channel is closed.
 func holdUp(ctx context.Context, buf *Buffer, until <-chan struct{}) {
-	x := &buf.steps[0].comb
+	x := &buf.steps.all[0].comb
 	take := x.Take
 	x.Take = func(parts [][]byte) {
 		select {
@@ -59,7 +59,7 @@ func TestAnEvictedReaderIsFenced(t *testing.T) {
 	withBuffer(t, 3, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
 		if w.Rank() == 2 {
 			holdUp(ctx, buf, reused)
-			x := &buf.steps[0].comb
+			x := &buf.steps.all[0].comb
 			take := x.Take
 			x.Take = func(parts [][]byte) {
 				w.Abort("stalled")

@@ -54,9 +54,9 @@ func (b *Buffer) step(ctx context.Context, in Batch, compute func(h Handle, y Te
 }
 
 func (b *Buffer) stepOnce(ctx context.Context, in Batch, compute func(h Handle, y Tensor) error, out *Output) (Report, error) {
-	var checked *Output // a Buffer from New checks the Output before the dispatch, so that a wrong one fails the step on all ranks
-	if b.private != nil {
-		checked = cmp.Or(out, &Output{})
+	checked := cmp.Or(out, &Output{}) // before the dispatch, so that a wrong one fails the step on all ranks
+	if b.limits.terse {
+		checked = nil
 	}
 	h, err := b.start(ctx, in, b.cfg.Layout != PerRank, checked)
 	if h, err = recv(ctx, h, err); err != nil {

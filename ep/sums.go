@@ -7,15 +7,13 @@ import (
 
 	"github.com/serry-project/serry/ep/internal/relay"
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/compute/blocks"
 	"github.com/serry-project/serry/internal/compute/vec"
 )
 
 // sums adds up the results that come back for this rank's tokens. It belongs to the step.
 //
-// A rank that is evicted while summing may read rows that were already reused, and learns that only afterwards. A Buffer from Open promises
-// an unchanged output after any error, so it first sums into the field staged. A Buffer from New saves that copy, and leaves the output
-// undefined after an eviction, as the collectives do.
+// A rank that is evicted while summing may read rows that were already reused, and learns that only afterwards. A sum straight
+// into target saves a copy, but leaves the output undefined after an eviction, as the collectives do.
 //
 // The rows of a rank, or of an expert, lie in the order of (token, k). One walk over the tokens therefore finds them all, by taking the
 // next row from the right queue.
@@ -23,7 +21,6 @@ type sums struct {
 	b    *Buffer
 	out  *outbound
 	form *resultForm
-	gpu  *gpuStep
 
 	byRank   [][]byte    // by rank: the result rows that have not been summed yet
 	byExpert [][]byte    // by expert: the same, for results from the ranks in spanned
@@ -43,47 +40,15 @@ type sums struct {
 
 	target []byte    // the caller's output, if the sums may be written to it directly
 	staged rowMemory // holds the sums until Result, if they cannot go to target or to CombineOptions.Sums
-	direct bool      // the last call of sum wrote to target
+	direct bool      // the sums were last written to target
 }
 
-// reserve allocates memory for the results from other hosts, and for the sums of a Buffer from Open. It runs before the combine is
-// published, while running out of memory can still be reported to all ranks.
-func (m *sums) reserve(active route.Ranks) error {
-	rows, mem := 0, &m.b.mem
-	for r := active.Next(0); r >= 0 && mem.combine != nil; r = active.Next(r + 1) {
-		if !mem.combine.Local(r) || m.b.cfg.GPU && r != m.b.rank {
-			rows += m.out.expected(r)
-		}
-	}
-	if err := m.reserveHostSums(); err != nil {
-		return err
-	}
-	if m.b.cfg.GPU {
-		return m.gpu.roomForCopies(&m.fetched, rows*m.form.rowBytes(), m.b.mayBorrowForCopies(m.gpu, active))
-	}
-	from := mem.own
-	if from != nil && from.Capped() { // no peer reads this memory, so take private memory, which does not count against the limit on shared memory
-		from = nil
-	}
-	if err := m.fetched.alloc(from, blocks.Returned, rows*m.form.rowBytes()); err != nil {
-		return err
-	}
-	if m.b.private != nil {
-		return nil
-	}
-	return m.staged.alloc(m.b.mem.own, blocks.Sums, m.out.tokens*m.form.rowBytes())
-}
-
-// reserveHostSums allocates memory for the host sums that this rank makes itself.
-func (m *sums) reserveHostSums() error {
+// hostSumBytes returns the size of the host sums that this rank may have to make itself.
+func (m *sums) hostSumBytes() int {
 	if m.out.returning == nil {
-		return nil
+		return 0
 	}
-	n := m.out.crossings.MostOwnSums(m.out.tokens) * m.form.rowBytes()
-	if m.b.cfg.GPU {
-		return m.byHost.getOnGPU(m.gpu.exec.Pool, n, false)
-	}
-	return m.byHost.get(nil, blocks.Sums, n)
+	return m.out.crossings.MostOwnSums(m.out.tokens) * m.form.rowBytes()
 }
 
 func (m *sums) begin(fetching bool) {
@@ -93,28 +58,14 @@ func (m *sums) begin(fetching bool) {
 // end drops the references to the memory of peers, which is valid only during Take.
 func (m *sums) end() {
 	clear(m.byRank)
-	if !m.b.cfg.GPU { // on a GPU the terms refer to this rank's own memory, and Result sums them later
-		m.list.forget()
-		m.hostList.forget()
-	}
 	if m.given != 0 {
 		clear(m.byExpert)
 	}
 }
 
-// read records where the result rows of one rank's part are.
-func (m *sums) read(r int, h *header, part []byte) (err error) {
+// read records where the result rows of one rank's part are, in host memory.
+func (m *sums) read(r int, h header, part []byte) error {
 	size, rows := m.form.rowBytes(), m.out.expected(r)
-	if err := h.parseCombine(part, size, rows); err != nil {
-		return err
-	}
-	if h.onGPU() != m.b.cfg.GPU {
-		return errMemoryKind
-	}
-	if h.onGPU() {
-		m.byRank[r], err = m.pullResults(r, part[headerBytes:], rows*size)
-		return err
-	}
 	if !h.shared() {
 		m.byRank[r] = part[headerBytes:][:rows*size]
 		return nil
@@ -162,8 +113,8 @@ func (m *sums) find(r int, offset, skip, n uint64, before int) ([]byte, error) {
 	return room[:n:n], nil
 }
 
-// sum locates all rows before it writes any sum, so that an invalid part leaves the output unchanged.
-func (m *sums) sum() error {
+// listTerms locates all rows before any sum is written, so that an invalid part leaves the output unchanged.
+func (m *sums) listTerms() error {
 	o, c := m.out, &m.b.cfg
 	m.list.reset()
 	m.hostList.reset()
@@ -198,20 +149,6 @@ func (m *sums) sum() error {
 			return err
 		}
 	}
-	m.direct = c.GPU
-	if c.GPU {
-		return nil
-	}
-	dst, n := m.staged.data, len(m.list.ends)*m.form.rowBytes()
-	m.direct = m.target != nil
-	if m.direct {
-		dst = m.target
-	} else if len(dst) != n { // no output is known yet, because the step completes before its Result
-		_ = m.staged.get(nil, blocks.Sums, n)
-		dst = m.staged.data
-	}
-	m.hostList.sum(m.byHost.data, m.form)
-	m.list.sum(dst, m.form)
 	return nil
 }
 

@@ -13,8 +13,8 @@ import (
 // Ranks with one host id may still fail to share memory, and only they can tell. Each rank therefore says in its headers whether it is able
 // to relay. A source uses a host's relay only after it has heard that from all of the host's present processes.
 type topology struct {
-	options pg.Options // of the group on which the Buffer was made
-	private bool       // the Buffer is from New
+	options  pg.Options // of the group on which the Buffer was made
+	mayRelay bool       // the backend fetches rows before it takes them
 
 	version uint64
 	hosts   *relay.Hosts // nil if all ranks are on one host
@@ -55,7 +55,7 @@ func (t *topology) update(mem *collectives.Blocks, rank int, version uint64) {
 		return
 	}
 	t.hosts, t.planner = hosts, plan.New(costs, plan.Options{Force: t.options.Plan})
-	t.relays = t.private && (!mem.Capped() || t.options.Plan == plan.TwoLevel) // a limit on shared memory may leave no room for a relay's rows
+	t.relays = t.mayRelay && (!mem.Capped() || t.options.Plan == plan.TwoLevel) // a limit on shared memory may leave no room for a relay's rows
 	for _, mate := range hosts.Members(hosts.Of(rank)) {
 		t.relays = t.relays && !remote.Has(mate)
 	}

@@ -215,6 +215,9 @@ func getEntry(b []byte) entry {
 // span is a range of result rows that belong to one expert and one source rank.
 type span struct{ expert, first, count uint32 }
 
+// of returns the span's rows in mem, whose rows have size bytes.
+func (s span) of(mem []byte, size int) []byte { return mem[int(s.first)*size:][:int(s.count)*size] }
+
 func (s span) put(b []byte) {
 	binary.LittleEndian.PutUint32(b, s.expert)
 	binary.LittleEndian.PutUint32(b[4:], s.first)

@@ -123,12 +123,12 @@ func FuzzParts(f *testing.F) {
 	}
 	newTarget := func() *stepState {
 		g := newWorld(2, cfg.SlotBytes(2)).group(0)
-		b, err := newBuffer(g, cfg)
+		b, err := adapt(g).core.newBuffer(cfg)
 		if err != nil {
 			f.Fatal(err)
 		}
-		s := b.steps[0]
-		s.accept(&Batch{X: pg.F32(make([]float32, 12)), Experts: []int32{0, 1, 2, 3, -1, 0, 1, 1}, Weights: make([]float32, 8)}, true, nil)
+		s := b.steps.all[0]
+		s.disp.accept(&Batch{X: pg.F32(make([]float32, 12)), Experts: []int32{0, 1, 2, 3, -1, 0, 1, 1}, Weights: make([]float32, 8)}, true, nil)
 		s.disp.plan(g.Active())
 		return s
 	}
@@ -159,7 +159,7 @@ func FuzzParts(f *testing.F) {
 				t.Errorf("row %d is of expert %d from rank %d", i, e, s.in.rowSrc[i])
 			}
 		}
-		if err := s.sums.reserve(s.active); err != nil {
+		if err := s.onHost.reserveSums(); err != nil {
 			t.Fatal(err)
 		}
 		s.comb.take(parts)

@@ -74,7 +74,7 @@ func (d *driver) releaseBuffers(ctx context.Context, w *Work) error {
 // handOver releases the progress lock to a waiter. It returns when it has the lock again (held), w has ended (over), or ctx has.
 func (d *driver) handOver(ctx context.Context, w *Work) (held, over bool, err error) {
 	n := needEnd
-	if w.pair != nil {
+	if w.exchange != nil {
 		n = needPair
 	}
 	c := d.lock.addWaiter(n, w)
@@ -130,7 +130,7 @@ func (d *driver) drain(ctx context.Context, uncombined *atomic.Int32) ([]*RankLo
 	}
 	for !d.pipe.queue.empty() {
 		last := d.pipe.queue.tail()
-		if last.pair != nil {
+		if last.exchange != nil {
 			return nil, fmt.Errorf("%w: dispatch %d of group %x is not combined", ErrOutOfStep, last.op.Seq, d.id)
 		}
 		if err := d.drive(ctx, last); err != nil && !last.done.Load() {

@@ -13,9 +13,10 @@ import (
 	"github.com/serry-project/serry/mesh"
 )
 
-func init() { epport.Of = func(g any) any { return epPort{g.(*Group)} } }
+// Internal is for serry's own packages, which alone can make its argument. It is not part of the released interface.
+func (g *Group) Internal(epport.Key) epPort { return epPort{g} }
 
-// epPort is what package ep needs of a group beyond its exported methods.
+// epPort is what package ep, the lanes and libserry need of a group beyond its exported methods.
 type epPort struct{ g *Group }
 
 // Blocks returns the shared memory that the group's exchanges can refer to.
@@ -84,24 +85,11 @@ func (p epPort) MinRanks() int {
 	return max(p.g.proc.cfg.MinSize-len(p.g.w.views.current().Members)+v.Active.Len(), 0)
 }
 
-// CountMissingExperts adds to the metric of experts without a live replica.
-func (p epPort) CountMissingExperts(delta int) { p.g.proc.obs.missingExperts.Add(int64(delta)) }
-
-// CountExpertsAtRisk adds to the metric of experts that depend on one rank, and on one host.
-func (p epPort) CountExpertsAtRisk(rank, host int) {
+// CountExperts adds to the metrics of experts without a live replica, and of those that depend on one rank or host.
+func (p epPort) CountExperts(missing, rank, host int) {
+	p.g.proc.obs.missingExperts.Add(int64(missing))
 	p.g.proc.obs.expertsOnOneRank.Add(int64(rank))
 	p.g.proc.obs.expertsOnOneHost.Add(int64(host))
-}
-
-// Start publishes a single exchange, which is an operation by itself rather than half of a pair. Pair.Combined waits for it.
-// With serving set, it does not count as a call of the program, which may be in another one.
-func (p epPort) Start(ctx context.Context, x *Exchange, serving bool) (*Pair, error) {
-	if !serving {
-		if err := p.g.w.beginCall(ctx); err != nil {
-			return nil, err
-		}
-	}
-	return p.g.driver.startPair(ctx, x, true)
 }
 
 // Active is Group.Active with group ranks. The caller must not change them.

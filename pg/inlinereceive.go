@@ -26,7 +26,7 @@ func (d *driver) receiveInline(w *Work, step, done func() bool) {
 		case !d.attending:
 		case !done() || w.bulk():
 			m.Attend(false)
-		case w.pair != nil: // the caller comes back for the rest of the step, and the peers' rows can wait in the sockets until then
+		case w.exchange != nil: // the caller comes back for the rest of the step, and the peers' rows can wait in the sockets until then
 			m.Pause()
 		default:
 			m.Linger()
@@ -34,7 +34,7 @@ func (d *driver) receiveInline(w *Work, step, done func() bool) {
 		d.attending = false
 	}()
 	begin, idleFor := m.Now(), yieldFor
-	if w.pair != nil || isLarge(w.op.Bytes()) {
+	if w.exchange != nil || isLarge(w.op.Bytes()) {
 		idleFor = largeIdleFor
 	}
 	for last := begin; !d.lock.hasWaiters(); {

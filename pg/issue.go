@@ -54,7 +54,7 @@ func (d *driver) issue(call *collectives.Call, s *split) (*Work, error) {
 		return nil, err
 	}
 	for _, x := range d.pipe.queue.all() {
-		if x.pair != nil && x.err == nil {
+		if x.exchange != nil && x.err == nil {
 			return nil, fmt.Errorf("%w: %v while a dispatch (operation %d) waits for its combine", ErrOutOfStep, call.Kind, x.op.Seq)
 		}
 	}
@@ -74,7 +74,7 @@ func (d *driver) issue(call *collectives.Call, s *split) (*Work, error) {
 
 // newWork returns an unused Work for a blocking operation.
 func (d *driver) newWork() *Work {
-	if w := d.pipe.queue.reuseWork(); w != nil {
+	if w := d.pipe.queue.freeWorks.take(); w != nil {
 		return w
 	}
 	return &Work{d: d}

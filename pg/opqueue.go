@@ -6,15 +6,17 @@ import (
 )
 
 // opQueue numbers a group's operations, and holds those that were issued and have not ended, in the order of their numbers. It also
-// keeps ended Works and Pairs for reuse, so that a blocking operation allocates nothing.
+// keeps ended ones for reuse, so that a blocking operation allocates nothing.
 //
 // It belongs to the holder of the progress lock. Other goroutines may call only issued.
 type opQueue struct {
 	seq       uint64        // of the last operation issued
 	published atomic.Uint64 // a copy of seq for other goroutines
 	works     []*Work       // oldest first
-	freeWorks []*Work
-	freePairs []*Pair
+
+	freeWorks     freeList[Work]
+	freeExchanges freeList[exchange]
+	freePairs     freeList[Pair]
 }
 
 // lastSeq returns the sequence number of the last operation issued.
@@ -43,19 +45,19 @@ func (q *opQueue) all() []*Work { return q.works }
 // awaitsStream reports whether the oldest operation still waits for its caller's GPU stream.
 func (q *opQueue) awaitsStream() bool { return len(q.works) > 0 && q.works[0].op.AwaitsStream() }
 
-// firstPair returns the oldest operation that belongs to a Pair, or nil.
-func (q *opQueue) firstPair() *Work {
+// firstExchange returns the oldest exchange, or nil.
+func (q *opQueue) firstExchange() *Work {
 	for _, w := range q.works {
-		if w.pair != nil {
+		if w.exchange != nil {
 			return w
 		}
 	}
 	return nil
 }
 
-// behindPair reports whether w is no pair, and cannot complete before the program has completed one.
-func (q *opQueue) behindPair(w *Work) bool {
-	return w.pair == nil && !q.empty() && q.head().pair != nil
+// behindExchange reports whether w is no exchange, and cannot complete before the program has completed one.
+func (q *opQueue) behindExchange(w *Work) bool {
+	return w.exchange == nil && !q.empty() && q.head().exchange != nil
 }
 
 // pop removes the oldest operation. It shifts the others, so that push keeps using the same array.
@@ -68,27 +70,21 @@ func (q *opQueue) pop() {
 // removeIf calls f for each operation, oldest first, and removes those for which it returns true.
 func (q *opQueue) removeIf(f func(*Work) bool) { q.works = slices.DeleteFunc(q.works, f) }
 
-// recycleWork resets a Work that is no longer referenced, and keeps it for reuseWork.
+// recycleWork resets a Work that is no longer referenced, and keeps it for reuse.
 func (q *opQueue) recycleWork(w *Work) {
 	w.recycle()
-	q.freeWorks = append(q.freeWorks, w)
+	q.freeWorks.put(w)
 }
 
-// reuseWork returns a recycled Work, or nil.
-func (q *opQueue) reuseWork() (w *Work) {
-	if n := len(q.freeWorks); n > 0 {
-		w, q.freeWorks = q.freeWorks[n-1], q.freeWorks[:n-1]
-	}
-	return w
-}
+// freeList keeps objects for reuse.
+type freeList[T any] []*T
 
-// recyclePair keeps a Pair that has succeeded for reusePair.
-func (q *opQueue) recyclePair(p *Pair) { q.freePairs = append(q.freePairs, p) }
+func (l *freeList[T]) put(x *T) { *l = append(*l, x) }
 
-// reusePair returns a recycled Pair, which the caller must reset, or nil.
-func (q *opQueue) reusePair() (p *Pair) {
-	if n := len(q.freePairs); n > 0 {
-		p, q.freePairs = q.freePairs[n-1], q.freePairs[:n-1]
+// take returns the newest object, or nil.
+func (l *freeList[T]) take() (x *T) {
+	if n := len(*l); n > 0 {
+		x, *l = (*l)[n-1], (*l)[:n-1]
 	}
-	return p
+	return x
 }

@@ -59,8 +59,8 @@ func (p *pipeline) advance() (moved bool) {
 	}
 	for i := 0; i < min(p.queue.len(), p.opts.Depth); i++ {
 		w := p.queue.at(i)
-		if w.pair != nil {
-			if w.pair.publish() {
+		if w.exchange != nil {
+			if w.exchange.publish() {
 				moved = true
 			}
 			continue
@@ -93,7 +93,7 @@ func (p *pipeline) advance() (moved bool) {
 			p.reportMismatch(&w.op)
 		}
 	}
-	return p.opts.Pairs && p.servePairs(false) || moved
+	return p.opts.Pairs && p.serveExchanges(false) || moved
 }
 
 // finish ends an operation, and wakes its waiters. It does not take w out of the queue.
@@ -115,14 +115,10 @@ func (p *pipeline) finish(w *Work, err error) {
 		p.trackEnd(w)
 	}
 	w.op.End()
-	if w.pair != nil {
-		w.pair.x = Exchange{}
+	if w.exchange != nil {
+		w.exchange.finish()
 	}
-	if w.pair != nil && !w.pair.single {
-		w.pair.half.End()
-		w.pair.half.Ver = nil
-	}
-	if w.async || w.pair != nil {
+	if w.async || w.exchange != nil {
 		w.op.Ver = nil // a Version keeps the memory of dead members mapped
 	}
 	w.markDone()
@@ -163,11 +159,11 @@ func (p *pipeline) pop() {
 }
 
 // canWait reports whether the queue, which must not be empty, can go without a driver for a while. That is so if it holds only one
-// asynchronous operation, which has no listener and of which no peer needs a step. A pair can wait too, because its caller
+// asynchronous operation, which has no listener and of which no peer needs a step. An exchange can wait too, because its caller
 // usually comes back at once.
 func (p *pipeline) canWait() bool {
 	w := p.queue.head()
-	if w.pair != nil {
+	if w.exchange != nil {
 		return true
 	}
 	return p.queue.len() == 1 && w.async && w.listeners.Load() == nil && p.comm.Quiet(&w.op)

@@ -136,7 +136,7 @@ func (d *driver) backgroundStep() (moved bool) {
 	d.waiting.meterBackground(moved)
 	switch {
 	case d.pipe.queue.empty():
-	case d.pipe.queue.tail().pair != nil && d.pipe.queue.head().pair != nil:
+	case d.pipe.queue.tail().exchange != nil && d.pipe.queue.head().exchange != nil:
 		d.watchUnserved()
 	default:
 		d.waiting.reportOverdue(d.proc.ground.Now(), d.pipe.queue.head())

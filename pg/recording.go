@@ -60,7 +60,7 @@ func (g *groupCore) trackEnd(w *Work) {
 }
 
 func (w *Work) opKind() ops.Op {
-	if w.pair != nil {
+	if w.exchange != nil {
 		return ops.Exchange
 	}
 	return ops.Op(w.op.Kind)
@@ -68,12 +68,9 @@ func (w *Work) opKind() ops.Op {
 
 // inputBytes returns the number of bytes that this rank contributes.
 func (w *Work) inputBytes() int {
-	if w.pair == nil || w.pair.single {
-		return w.op.Given()
-	}
-	n := w.pair.half.Given()
-	if w.pair.combining {
-		n += w.op.Given()
+	n := w.waitsFor().Given()
+	if e := w.exchange; e != nil && e.taken && e.final() {
+		n += e.provisional.Given()
 	}
 	return n
 }

@@ -68,10 +68,10 @@ func gathers(p any) bool {
 // bulk reports whether the operation moves data by one-sided reads, so that its caller should leave the core to the transport.
 func (w *Work) bulk() bool { return w.waitsFor().Bulk() }
 
-// waitsFor returns the operation, or the half of a pair, that is in progress.
+// waitsFor returns the operation, or the phase of an exchange, that is in progress.
 func (w *Work) waitsFor() *collectives.Op {
-	if p := w.pair; p != nil && !p.combining {
-		return &p.half
+	if w.exchange != nil {
+		return w.exchange.current
 	}
 	return &w.op
 }

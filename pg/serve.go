@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"context"
 	"time"
-
-	"github.com/serry-project/serry/collectives"
 )
 
 // Publishing an exchange may not be enough for the peers. Between hosts they also need this rank's credits,
@@ -14,30 +12,27 @@ import (
 //
 //   - Any driver serves a plain Pair, and so does the group's progress goroutine.
 //   - The callbacks of package ep need its lock, so only an attendant serves its exchanges. That is a caller
-//     that waits for a Pair of the group, or package ep itself (epPort.Attend).
+//     that waits for an exchange of the group, or package ep itself (epPort.Attend).
 //
 // A rank has not arrived at an exchange that needs serving and has nobody to serve it.
 
-// needsAttendant reports whether serving the pair may run callbacks of package ep.
-func (p *Pair) needsAttendant() bool { return p.single || p.w.waitsFor().Fetches() }
+// needsAttendant reports whether serving the exchange may run callbacks of package ep.
+func (e *exchange) needsAttendant() bool { return e.attended || e.current.Fetches() }
 
-// unserved reports whether the current half is published, and the peers need further steps of it.
-func (p *Pair) unserved() bool {
-	o := p.w.waitsFor()
-	return o.Published() && !o.Served()
-}
+// unserved reports whether the current phase is published, and the peers need further steps of it.
+func (e *exchange) unserved() bool { return e.current.Published() && !e.current.Served() }
 
-// servePairs gives one step to the oldest combine that is not served, and reports whether anything changed.
+// serveExchanges gives one step to the oldest exchange that is not served, and reports whether anything changed.
 // Exchanges are served in order, so that the oldest one has the links to itself.
-func (p *pipeline) servePairs(attendant bool) (moved bool) {
+func (p *pipeline) serveExchanges(attendant bool) (moved bool) {
 	for _, w := range p.queue.all() {
-		if w.pair == nil || !w.pair.combining || !w.op.Published() {
+		if w.exchange == nil || !w.exchange.final() || !w.op.Published() {
 			return false
 		}
-		if !attendant && w.pair.needsAttendant() {
+		if !attendant && w.exchange.needsAttendant() {
 			return false
 		}
-		moved = w.pair.onStatus(&w.op, p.comm.Serve(&w.op))
+		moved = w.exchange.onStatus(p.comm.Serve(&w.op))
 		if moved || !w.op.Served() {
 			return moved
 		}
@@ -48,7 +43,7 @@ func (p *pipeline) servePairs(attendant bool) (moved bool) {
 // needsWorker reports whether the group's progress goroutine has anything to do.
 func (p *pipeline) needsWorker() bool {
 	for _, w := range p.queue.all() {
-		if w.pair == nil || !w.pair.needsAttendant() && w.pair.unserved() {
+		if w.exchange == nil || !w.exchange.needsAttendant() && w.exchange.unserved() {
 			return true
 		}
 	}
@@ -64,12 +59,12 @@ type arrival struct {
 // publishArrival tells the protocol and `serry status` which operations need a further call.
 func (p *pipeline) publishArrival() {
 	a := arrival{whole: p.gaveUpAt}
-	behindPair := false // such an operation cannot advance before the program has called Combined
+	behindExchange := false // such an operation cannot advance before the program has completed the exchange
 	for _, w := range p.queue.all() {
-		whole, combine := behindPair && p.attendants == 0, false
-		if w.pair != nil {
-			whole, combine = w.pair.needsCall(p.attendants > 0)
-			behindPair = true
+		whole, combine := behindExchange && p.attendants == 0, false
+		if w.exchange != nil {
+			whole, combine = w.exchange.needsCall(p.attendants > 0)
+			behindExchange = true
 		}
 		if whole && a.whole == 0 {
 			a.whole = w.op.Seq
@@ -85,13 +80,13 @@ func (p *pipeline) publishArrival() {
 	}
 }
 
-// needsCall reports for which halves of the pair the peers need a further call from the program.
-func (p *Pair) needsCall(attended bool) (dispatch, combine bool) {
-	stuck := !attended && p.needsAttendant() && p.unserved()
-	if p.w.phase() == 0 {
-		return stuck, !p.single
+// needsCall reports for which phases of the exchange the peers need a further call from the program.
+func (e *exchange) needsCall(attendant bool) (first, second bool) {
+	stuck := !attendant && e.needsAttendant() && e.unserved()
+	if e.current.Phase == 0 {
+		return stuck, !e.final()
 	}
-	return false, stuck || !p.w.op.Published()
+	return false, stuck || !e.current.Published()
 }
 
 // attend adds delta to the number of attendants.
@@ -123,14 +118,14 @@ func (p epPort) Serve(complete bool) (moved, more bool) {
 	}
 	defer d.release()
 	moved = d.pipe.advance()
-	moved = d.pipe.servePairs(true) || moved
+	moved = d.pipe.serveExchanges(true) || moved
 	if d.pipe.queue.empty() {
 		return moved, false
 	}
 	head, lost := d.pipe.queue.head(), d.pipe.losses.hasPending()
-	due := head.op.Served() && (complete || head.pair.leftForLong())
+	due := head.op.Served() && (complete || head.exchange.leftForLong())
 	if lost || due {
-		moved = head.pair.step(&head.op, true) || moved
+		moved = head.exchange.step(true) || moved
 	}
 	return moved, d.watchUnserved() || lost
 }
@@ -140,17 +135,17 @@ func (p epPort) Serve(complete bool) (moved, more bool) {
 const completeAfter = 500 * time.Millisecond
 
 // leftForLong reports whether completeAfter has passed since its first call for this exchange.
-func (p *Pair) leftForLong() bool {
-	now := p.d.proc.ground.Now()
-	p.servedAt = cmp.Or(p.servedAt, now)
-	return now-p.servedAt >= completeAfter
+func (e *exchange) leftForLong() bool {
+	now := e.w.d.proc.ground.Now()
+	e.servedAt = cmp.Or(e.servedAt, now)
+	return now-e.servedAt >= completeAfter
 }
 
-// watchUnserved reports whether a pair is not served yet. It starts that pair's timeout only when all ranks
+// watchUnserved reports whether an exchange is not served yet. It starts its timeout only when all ranks
 // have published. A peer may be as late as it likes while no caller waits, but its data must not stop halfway.
 func (d *driver) watchUnserved() bool {
 	for _, w := range d.pipe.queue.all() {
-		if w.pair != nil && w.pair.unserved() {
+		if w.exchange != nil && w.exchange.unserved() {
 			if w.waitsFor().AllArrived() {
 				d.waiting.reportOverdue(d.proc.ground.Now(), w)
 			}
@@ -160,12 +155,12 @@ func (d *driver) watchUnserved() bool {
 	return false
 }
 
-// Outcome reports whether an exchange has ended, so that Combined will not wait, and returns its error.
-func (p epPort) Outcome(x *Pair) (ended bool, err error) {
-	if !x.w.done.Load() {
+// Outcome reports whether an exchange has ended, so that Wait will not block, and returns its error.
+func (p epPort) Outcome(w *Work) (ended bool, err error) {
+	if !w.done.Load() {
 		return false, nil
 	}
-	return true, x.w.err
+	return true, w.err
 }
 
 // CanStart reports whether Start would neither wait nor fail the group, and whether that may change. After a
@@ -226,17 +221,3 @@ func (p epPort) InBackground(f func()) {
 
 // Abandon ends the exchanges of an aborted group in this process, so that nothing touches their memory any more.
 func (p epPort) Abandon() { _, _ = p.g.driver.abandon(context.Background()) }
-
-// await steps one half of the pair until done returns true, and serves the other exchanges meanwhile.
-func (p *Pair) await(ctx context.Context, o *collectives.Op, done func() bool) error {
-	d := p.d
-	d.pipe.attend(1)
-	defer d.pipe.attend(-1)
-	return d.stepAndRelock(ctx, func() bool {
-		if o.Provisional {
-			return p.step(o, true) || d.pipe.servePairs(true)
-		}
-		moved := p.step(o, d.pipe.queue.isHead(p.w)) // operations that were issued before the pair complete first
-		return done() || d.sibling.step() || moved
-	}, done, p.w)
-}

@@ -103,7 +103,7 @@ func (d *driver) stepUntil(ctx context.Context, step, done func() bool, w *Work)
 			}
 		}
 		d.waiting.reportOverdue(now, w)
-		if now-since < holdFor && !d.proc.canSpin() && w.pair == nil && d.comm.LastOfCore(&w.op) {
+		if now-since < holdFor && !d.proc.canSpin() && w.exchange == nil && d.comm.LastOfCore(&w.op) {
 			continue // keep the core: after a yield, it might be in the middle of a context switch when the last rank arrives
 		}
 		if now-since < yieldFor && !w.bulk() {

@@ -44,7 +44,7 @@ func TestIdleGroupKeepsNoLostRank(t *testing.T) {
 			}
 			p, err := epPort{g}.Start(ctx, &Exchange{Sizes: make([]int, 3), Fill: func(int, []byte) { mem.Lend(b) }, Take: func([][]byte) error { return nil }}, false)
 			if err == nil {
-				_, err = p.Combined(ctx)
+				_, err = epPort{g}.Wait(ctx, p)
 			}
 			return b, err
 		}},

@@ -36,14 +36,14 @@ const serveGrace = time.Second
 
 // enter publishes that the driver waits in w.
 func (r *waitReporter) enter(w *Work, now time.Duration) {
-	if r.queue.awaitsStream() || r.queue.behindPair(w) { // to its peers the rank is still in its program
+	if r.queue.awaitsStream() || r.queue.behindExchange(w) { // to its peers the rank is still in its program
 		r.leave()
 		return
 	}
 	if r.seq.Load() == 0 {
 		r.since, r.meter.from = now, cmp.Or(r.meter.from, now)
 		r.number.Store(r.proc.waits.begin())
-		if w.pair != nil && w.pair.single {
+		if w.exchange != nil && w.exchange.attended {
 			r.quiet.Store(int64(now + serveGrace))
 		}
 	}
@@ -106,7 +106,7 @@ func (r *waitReporter) reportOverdue(now time.Duration, w *Work) {
 	r.quitting.onWait()
 	now = r.awake.read(now) + overdueInterval // never 0, which means that an operation has not waited yet, or was not reported
 	h := r.queue.head()
-	if w.pair != nil && (h.pair != nil || !w.pair.combining) {
+	if w.exchange != nil && (h.exchange != nil || !w.exchange.final()) {
 		h = w
 	}
 	if h.started == 0 || r.queue.head().op.AwaitsStream() {
@@ -122,7 +122,7 @@ func (r *waitReporter) reportOverdue(now time.Duration, w *Work) {
 	}
 	r.abortIfStalled(timeout)
 	epoch, seq, phase, trace := h.op.Ver.Epoch, h.op.Seq, h.phase(), h.trace
-	servedInBackground := h.pair != nil && h.pair.single && !h.op.Pulls()
+	servedInBackground := h.exchange != nil && h.exchange.attended && !h.op.Pulls()
 	// This runs on the event loop, which installs views, so no rank is blamed for an operation that a view change has just moved on.
 	r.proc.agent.Do(func() {
 		if missing := r.comm.Missing(epoch, seq, phase); !missing.Empty() {

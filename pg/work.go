@@ -17,7 +17,7 @@ import (
 type Work struct {
 	d         *driver
 	op        collectives.Op
-	pair      *Pair
+	exchange  *exchange // nil for other operations
 	started   time.Duration
 	err       error
 	res       Result
@@ -96,15 +96,10 @@ func (w *Work) From() int {
 	return w.from
 }
 
-func (w *Work) phase() uint8 {
-	if w.pair != nil && w.pair.combining && !w.pair.single {
-		return 1
-	}
-	return 0
-}
+func (w *Work) phase() uint8 { return w.waitsFor().Phase }
 
 func (w *Work) recycle() {
-	w.pair, w.started, w.err, w.res, w.op.Ver = nil, 0, nil, Result{}, nil // a Version keeps dead members' memory mapped
+	w.exchange, w.started, w.err, w.res, w.op.Ver = nil, 0, nil, Result{}, nil // a Version keeps dead members' memory mapped
 	w.done.Store(false)
 }
 

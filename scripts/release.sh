@@ -23,7 +23,7 @@ GOBIN=$scratch go install golang.org/x/exp/cmd/apidiff@v0.0.0-20261211212107-2c9
 mkdir "$scratch/previous"
 git archive "$previous" | tar -x -C "$scratch/previous"
 (cd "$scratch/previous" && ../apidiff -m -w ../previous.api "$module")
-breaks=$("$scratch/apidiff" -m -incompatible "$scratch/previous.api" "$module" 2>&1 | sed '/^Ignoring internal package/d')
+breaks=$("$scratch/apidiff" -m -incompatible "$scratch/previous.api" "$module" 2>&1 | sed '/^Ignoring internal package/d; /epPort/d') # see pg.Group.Internal
 if [ -n "$breaks" ]; then
 	say "programs written against $previous would break:"
 	echo "$breaks"

@@ -8,14 +8,12 @@ import "C"
 import (
 	"context"
 	"errors"
-	"log/slog"
 	"math"
 	"slices"
 	"unsafe"
 
 	"github.com/serry-project/serry/ep/elastic"
 	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/internal/base/epport"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -29,15 +27,6 @@ type repairer struct {
 	layers, experts int
 	placed, closed  bool
 }
-
-// privatePort is the part of a group's internal interface that a repairer needs.
-type privatePort interface {
-	Private(ctx context.Context, purpose string) (g *pg.Group, found bool, err error)
-	Quit(ctx context.Context) (abandoned bool, err error)
-	Log() *slog.Logger
-}
-
-func privatePortOf(g *pg.Group) privatePort { return epport.Of(g).(privatePort) }
 
 var errRepairer = refuse(C.SERRY_ERR_HANDLE, "no such serry_elastic: it was closed, or never existed")
 
@@ -68,8 +57,7 @@ func elasticConfig(c *C.serry_elastic_config) (cfg elastic.Config, err error) {
 }
 
 //export goElasticNew
-func goElasticNew(handle C.serry_ep, config C.elastic_config_in, id *C.serry_elastic, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goElasticNew(handle C.serry_ep, config C.elastic_config_in, id *C.serry_elastic, e *C.serry_error) C.int {
 	return withLayer(handle, e, func(l *layer) error {
 		c, err := read(config)
 		if err = first(err, given("serry_elastic_new", "config", config), given("serry_elastic_new", "elastic", id)); err != nil {
@@ -78,12 +66,12 @@ func goElasticNew(handle C.serry_ep, config C.elastic_config_in, id *C.serry_ela
 		*id = 0
 		r, ctx := &repairer{layer: l, layers: int(c.layers), experts: int(c.experts)}, &patience{}
 		r.original = l.buf.Config().Placement
-		r.group, _, err = privatePortOf(l.g.Group).Private(ctx, "repair")
+		r.group, _, err = l.g.Internal(portKey).Private(ctx, "repair")
 		if err != nil {
 			return err
 		}
 		cfg, err := elasticConfig(&c)
-		cfg.Log = privatePortOf(r.group).Log()
+		cfg.Log = r.group.Internal(portKey).Log()
 		if err == nil {
 			r.manager, err = elastic.New(ctx, r.group, cfg)
 			err = asArgument(err)
@@ -102,34 +90,24 @@ func goElasticNew(handle C.serry_ep, config C.elastic_config_in, id *C.serry_ela
 
 func (r *repairer) close() error {
 	r.closed = true
-	_, err := privatePortOf(r.group).Quit(context.Background())
+	_, err := r.group.Internal(portKey).Quit(context.Background())
 	if r.manager != nil {
 		err = errors.Join(err, r.manager.Close())
 	}
 	return err
 }
 
-// withRepairer runs f on the repairer behind a handle, with the lock of its layers held. It reports f's error in e, and returns the error's
-// code.
 func withRepairer(id C.serry_elastic, e *C.serry_error, f func(*repairer) error) C.int {
-	r, ok := get[*repairer](uint64(id))
-	if !ok {
-		return fail(e, errRepairer, nil, 0)
-	}
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if r.closed {
-		return fail(e, errRepairer, nil, 0)
-	}
-	if err := f(r); err != nil {
-		return fail(e, err, r.g, 0)
-	}
-	return C.SERRY_OK
+	return withLocked(uint64(id), errRepairer, e, func(r *repairer) error {
+		if r.closed {
+			return errRepairer
+		}
+		return f(r)
+	})
 }
 
 //export goElasticSync
-func goElasticSync(id C.serry_elastic, status *C.serry_elastic_status, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goElasticSync(id C.serry_elastic, status *C.serry_elastic_status, e *C.serry_error) C.int {
 	return withRepairer(id, e, func(r *repairer) error {
 		if err := first(given("serry_elastic_sync", "status", status), sized(status)); err != nil {
 			return err
@@ -195,8 +173,7 @@ func (r *repairer) checkLayer(layer C.uint32_t) error {
 }
 
 //export goElasticDerive
-func goElasticDerive(id C.serry_elastic, layer C.uint32_t, config C.ep_config_in, derived *C.serry_ep, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goElasticDerive(id C.serry_elastic, layer C.uint32_t, config C.ep_config_in, derived *C.serry_ep, e *C.serry_error) C.int {
 	return withRepairer(id, e, func(r *repairer) error {
 		if err := r.checkLayer(layer); err != nil {
 			return err
@@ -221,8 +198,7 @@ func (r *repairer) observing(index int) *layer {
 }
 
 //export goElasticSlots
-func goElasticSlots(id C.serry_elastic, layer C.uint32_t, slots *C.int32_t, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goElasticSlots(id C.serry_elastic, layer C.uint32_t, slots *C.int32_t, e *C.serry_error) C.int {
 	return withRepairer(id, e, func(r *repairer) error {
 		if err := first(given("serry_elastic_slots", "slots", slots), r.checkLayer(layer)); err != nil {
 			return err
@@ -239,8 +215,7 @@ func goElasticSlots(id C.serry_elastic, layer C.uint32_t, slots *C.int32_t, e *C
 }
 
 //export goElasticSpeeds
-func goElasticSpeeds(id C.serry_elastic, speeds *C.uint32_t, ranks C.uint32_t, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goElasticSpeeds(id C.serry_elastic, speeds *C.uint32_t, ranks C.uint32_t, e *C.serry_error) C.int {
 	return withRepairer(id, e, func(r *repairer) error {
 		if err := first(given("serry_elastic_speeds", "speeds", speeds), r.checkLayer(0)); err != nil {
 			return err
@@ -255,8 +230,7 @@ func goElasticSpeeds(id C.serry_elastic, speeds *C.uint32_t, ranks C.uint32_t, e
 }
 
 //export goElasticDrain
-func goElasticDrain(id C.serry_elastic, done *C.uint32_t, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goElasticDrain(id C.serry_elastic, done *C.uint32_t, e *C.serry_error) C.int {
 	return withRepairer(id, e, func(r *repairer) error {
 		if err := given("serry_elastic_drain", "done", done); err != nil {
 			return err
@@ -268,8 +242,7 @@ func goElasticDrain(id C.serry_elastic, done *C.uint32_t, e *C.serry_error) (cod
 }
 
 //export goElasticRewrite
-func goElasticRewrite(id C.serry_elastic, version C.uint64_t, write C.done_call, arg unsafe.Pointer, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goElasticRewrite(id C.serry_elastic, version C.uint64_t, write C.done_call, arg unsafe.Pointer, e *C.serry_error) C.int {
 	return withRepairer(id, e, func(r *repairer) error {
 		if write == nil {
 			return refuse(C.SERRY_ERR_ARGUMENT, "serry_elastic_rewrite: write is NULL")
@@ -282,8 +255,7 @@ func goElasticRewrite(id C.serry_elastic, version C.uint64_t, write C.done_call,
 }
 
 //export goElasticClose
-func goElasticClose(id C.serry_elastic, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goElasticClose(id C.serry_elastic, e *C.serry_error) C.int {
 	return withRepairer(id, e, func(r *repairer) error {
 		handles.remove(uint64(id))
 		return r.close()

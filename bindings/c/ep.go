@@ -9,7 +9,6 @@ import (
 	"cmp"
 	"context"
 	"math"
-	"slices"
 	"sync"
 	"time"
 	"unsafe"
@@ -29,7 +28,6 @@ type layer struct {
 	derived bool
 	number  C.uint64_t            // the default of serry_ep_batch.layer
 	observe func(experts []int32) // counts expert loads; nil unless the layer is from serry_elastic_derive
-	ids     []int32               // scratch for 64-bit expert ids
 }
 
 // family is the state that a layer shares with the layers derived from it. mu serializes the calls on all of them and on their steps.
@@ -56,7 +54,7 @@ func (l *layer) ended(ranks pg.Set, epoch uint64) {
 // agreed returns the active ranks and the epoch of the newest dispatch, combine or join. A replacement rank gets the same answer as the
 // survivors.
 func (l *layer) agreed() (pg.Set, uint64) {
-	views := l.g.views()
+	views := l.g.Internal(portKey)
 	if grown := views.GrownAt(); grown > l.epoch {
 		l.ranks, l.epoch = l.g.ranks(views.WorldAt(grown)), grown
 	}
@@ -111,10 +109,7 @@ func epConfig(c *C.serry_ep_config, ranks int) (cfg ep.Config, err error) {
 	if err == nil {
 		err = cfg.Validate(ranks)
 	}
-	if err != nil {
-		err = refuse(C.SERRY_ERR_ARGUMENT, "%v", err)
-	}
-	return cfg, err
+	return cfg, asArgument(err)
 }
 
 //export goEPSlotBytes
@@ -175,18 +170,27 @@ func openLayer(name string, id C.serry_group, config C.ep_config_in, handle *C.s
 	return C.SERRY_OK
 }
 
-// withLayer runs f on the layer behind a handle, with the layer's lock held. It reports f's error in e, and returns the error's code.
-func withLayer(handle C.serry_ep, e *C.serry_error, f func(*layer) error) C.int {
-	l, ok := get[*layer](uint64(handle))
+func (l *layer) base() *layer { return l }
+
+// withLocked runs f on the layer, step or repairer behind a handle, with the layer's lock held. It reports f's error or
+// panic in e, and returns the error's code. missing is the error for a handle of nothing.
+func withLocked[T interface{ base() *layer }](id uint64, missing error, e *C.serry_error, f func(T) error) (code C.int) {
+	defer caught(&code, e)
+	x, ok := get[T](id)
 	if !ok {
-		return fail(e, errLayer, nil, 0)
+		return fail(e, missing, nil, 0)
 	}
+	l := x.base()
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if err := f(l); err != nil {
+	if err := f(x); err != nil {
 		return fail(e, err, l.g, 0)
 	}
 	return C.SERRY_OK
+}
+
+func withLayer(handle C.serry_ep, e *C.serry_error, f func(*layer) error) C.int {
+	return withLocked(uint64(handle), errLayer, e, f)
 }
 
 // asArgument gives an error the code SERRY_ERR_ARGUMENT.
@@ -198,8 +202,7 @@ func asArgument(err error) error {
 }
 
 //export goEPDerive
-func goEPDerive(handle C.serry_ep, config C.ep_config_in, derived *C.serry_ep, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPDerive(handle C.serry_ep, config C.ep_config_in, derived *C.serry_ep, e *C.serry_error) C.int {
 	return withLayer(handle, e, func(l *layer) error { return l.derive("serry_ep_derive", config, derived, nil, &layer{}) })
 }
 
@@ -231,14 +234,12 @@ func (l *layer) derive(name string, config C.ep_config_in, derived *C.serry_ep, 
 }
 
 //export goEPSetTimeout
-func goEPSetTimeout(handle C.serry_ep, timeout C.int64_t, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPSetTimeout(handle C.serry_ep, timeout C.int64_t, e *C.serry_error) C.int {
 	return withLayer(handle, e, func(l *layer) error { return asArgument(l.buf.SetTimeout(min(time.Duration(timeout), forever))) })
 }
 
 //export goEPDescribe
-func goEPDescribe(handle C.serry_ep, info *C.serry_ep_info, experts *C.int32_t, capacity C.uint32_t, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPDescribe(handle C.serry_ep, info *C.serry_ep_info, experts *C.int32_t, capacity C.uint32_t, e *C.serry_error) C.int {
 	return withLayer(handle, e, func(l *layer) error {
 		if err := first(given("serry_ep_describe", "info", info), sized(info)); err != nil {
 			return err
@@ -257,18 +258,8 @@ func goEPDescribe(handle C.serry_ep, info *C.serry_ep_info, experts *C.int32_t, 
 	})
 }
 
-// narrow converts expert ids to 32 bits, in memory that the next call reuses. An id that does not fit stays out of range.
-func (l *layer) narrow(ids []int64) []int32 {
-	l.ids = slices.Grow(l.ids[:0], len(ids))[:len(ids)]
-	for i, id := range ids {
-		l.ids[i] = int32(min(max(id, math.MinInt32), math.MaxInt32))
-	}
-	return l.ids
-}
-
 //export goEPCount
-func goEPCount(handle C.serry_ep, tokens C.uint32_t, experts C.ids_in, perRank, perExpert *C.int32_t, inRank *C.uint8_t, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPCount(handle C.serry_ep, tokens C.uint32_t, experts C.ids_in, perRank, perExpert *C.int32_t, inRank *C.uint8_t, e *C.serry_error) C.int {
 	return withLayer(handle, e, func(l *layer) error {
 		if perRank == nil || perExpert == nil || tokens > 0 && (experts == nil || inRank == nil) {
 			return refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_count: experts, per_rank, per_expert and in_rank must not be NULL")
@@ -277,7 +268,10 @@ func goEPCount(handle C.serry_ep, tokens C.uint32_t, experts C.ids_in, perRank, 
 			return err
 		}
 		cfg, n := l.buf.Config(), int(tokens)
-		ids, ranks := l.narrow(optional[int64](experts, n*cfg.TopK)), cfg.Placement.Ranks
+		ids, ranks := make([]int32, n*cfg.TopK), cfg.Placement.Ranks
+		for i, id := range optional[int64](experts, len(ids)) {
+			ids[i] = int32(min(max(id, math.MinInt32), math.MaxInt32)) // an id that does not fit stays out of range
+		}
 		active, _ := l.buf.Active()
 		var table route.Table
 		var plan route.Plan
@@ -300,30 +294,21 @@ func goEPCount(handle C.serry_ep, tokens C.uint32_t, experts C.ids_in, perRank, 
 }
 
 //export goEPPlace
-func goEPPlace(handle C.serry_ep, placement C.ranks_in, n C.uint32_t, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
-	l, ok := get[*layer](uint64(handle))
-	if !ok {
-		return fail(e, errLayer, nil, 0)
-	}
-	if err := given("serry_ep_place", "placement", placement); err != nil {
-		return fail(e, err, l.g, 0)
-	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	p, err := places(placement, n, l.buf.Config().Experts, l.g.Size())
-	if err == nil {
-		err = l.buf.SetPlacement(p)
-	}
-	if err != nil {
-		return fail(e, refuse(C.SERRY_ERR_ARGUMENT, "%v", err), l.g, 0)
-	}
-	return C.SERRY_OK
+func goEPPlace(handle C.serry_ep, placement C.ranks_in, n C.uint32_t, e *C.serry_error) C.int {
+	return withLayer(handle, e, func(l *layer) error {
+		if err := given("serry_ep_place", "placement", placement); err != nil {
+			return err
+		}
+		p, err := places(placement, n, l.buf.Config().Experts, l.g.Size())
+		if err == nil {
+			err = l.buf.SetPlacement(p)
+		}
+		return asArgument(err)
+	})
 }
 
 //export goEPAttach
-func goEPAttach(handle C.serry_ep, state C.bytes_in, n C.uint32_t, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPAttach(handle C.serry_ep, state C.bytes_in, n C.uint32_t, e *C.serry_error) C.int {
 	return withLayer(handle, e, func(l *layer) error {
 		l.buf.Attach(optional[byte]((*C.char)(state), int(n)))
 		return nil
@@ -331,8 +316,7 @@ func goEPAttach(handle C.serry_ep, state C.bytes_in, n C.uint32_t, e *C.serry_er
 }
 
 //export goEPAttached
-func goEPAttached(handle C.serry_ep, state unsafe.Pointer, n *C.uint32_t, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPAttached(handle C.serry_ep, state unsafe.Pointer, n *C.uint32_t, e *C.serry_error) C.int {
 	return withLayer(handle, e, func(l *layer) error {
 		if err := given("serry_ep_attached", "bytes", n); err != nil {
 			return err

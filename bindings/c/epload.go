@@ -51,8 +51,7 @@ type postponable struct {
 func (p postponable) Deadline() (time.Time, bool) { return p.deadline, true }
 
 //export goEPLoadExperts
-func goEPLoadExperts(handle C.serry_ep, name C.text_in, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPLoadExperts(handle C.serry_ep, name C.text_in, e *C.serry_error) C.int {
 	return withLayer(handle, e, func(l *layer) error {
 		err := l.buf.LoadExperts(C.GoString(name))
 		if err == nil || has[*refusal](err) || codeOf(err) != C.SERRY_ERR_SYSTEM {

@@ -29,8 +29,7 @@ func goEPReplayDispatch(handle C.serry_ep, batch C.ep_batch_in, id *C.serry_ep_s
 }
 
 //export goEPReplayCombine
-func goEPReplayCombine(id C.serry_ep_step, combine *C.serry_ep_replayed_combine, result *C.serry_result, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPReplayCombine(id C.serry_ep_step, combine *C.serry_ep_replayed_combine, result *C.serry_result, e *C.serry_error) C.int {
 	return withStep(id, e, func(s *step) error {
 		c, err := read(combine)
 		if err = first(err, given("serry_ep_replay_combine", "combine", combine)); err != nil {

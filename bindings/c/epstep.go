@@ -98,8 +98,7 @@ func destinationOf(p *C.serry_ep_destination, cfg *ep.Config) (ep.Destination, e
 }
 
 //export goEPDispatch
-func goEPDispatch(handle C.serry_ep, batch C.ep_batch_in, id *C.serry_ep_step, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPDispatch(handle C.serry_ep, batch C.ep_batch_in, id *C.serry_ep_step, e *C.serry_error) C.int {
 	return withLayer(handle, e, func(l *layer) error {
 		_, err := l.dispatch(batch, id, false)
 		return err
@@ -162,43 +161,37 @@ func pinned[T any](s *step, x []T) unsafe.Pointer {
 }
 
 //export goEPReceive
-func goEPReceive(id C.serry_ep_step, rows *C.serry_ep_rows, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
-	s, ok := get[*step](uint64(id))
-	if !ok {
-		return fail(e, errStep, nil, 0)
-	}
-	if err := first(given("serry_ep_receive", "rows", rows), sized(rows)); err != nil {
-		return fail(e, err, s.g, 0)
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	active, _, err := s.receive()
-	if err != nil {
-		return fail(e, err, s.g, 0)
-	}
-	s.pins.Unpin()
-	r := C.serry_ep_rows{rows: C.uint32_t(s.h.Rows()), block_count: C.uint32_t(len(s.h.Blocks()))}
-	r.x, r.scales = pinned(s, s.h.XTensor().Data), (*C.float)(pinned(s, s.h.Scales()))
-	for i := range r.extra {
-		r.extra[i] = pinned(s, s.h.Extra(i))
-	}
-	r.counts, r.local_experts = (*C.int32_t)(pinned(s, s.h.Counts())), C.uint64_t(len(s.h.Counts()))
-	r.top_k_experts, r.top_k_weights = (*C.int32_t)(pinned(s, s.h.TopKExperts())), (*C.float)(pinned(s, s.h.TopKWeights()))
-	r.blocks = (*C.serry_ep_block)(pinned(s, s.h.Blocks()))
-	r.expert, r.source = (*C.int32_t)(pinned(s, s.h.RowExpert())), (*C.int32_t)(pinned(s, s.h.RowSource()))
-	r.token, r.choice = (*C.int32_t)(pinned(s, s.h.RowToken())), (*C.int32_t)(pinned(s, s.h.RowChoice()))
-	r.active = bits(active)
-	write(rows, &r)
-	return C.SERRY_OK
+func goEPReceive(id C.serry_ep_step, rows *C.serry_ep_rows, e *C.serry_error) C.int {
+	return withStep(id, e, func(s *step) error {
+		if err := first(given("serry_ep_receive", "rows", rows), sized(rows)); err != nil {
+			return err
+		}
+		active, _, err := s.receive()
+		if err != nil {
+			return err
+		}
+		s.pins.Unpin()
+		r := C.serry_ep_rows{rows: C.uint32_t(s.h.Rows()), block_count: C.uint32_t(len(s.h.Blocks()))}
+		r.x, r.scales = pinned(s, s.h.XTensor().Data), (*C.float)(pinned(s, s.h.Scales()))
+		for i := range r.extra {
+			r.extra[i] = pinned(s, s.h.Extra(i))
+		}
+		r.counts, r.local_experts = (*C.int32_t)(pinned(s, s.h.Counts())), C.uint64_t(len(s.h.Counts()))
+		r.top_k_experts, r.top_k_weights = (*C.int32_t)(pinned(s, s.h.TopKExperts())), (*C.float)(pinned(s, s.h.TopKWeights()))
+		r.blocks = (*C.serry_ep_block)(pinned(s, s.h.Blocks()))
+		r.expert, r.source = (*C.int32_t)(pinned(s, s.h.RowExpert())), (*C.int32_t)(pinned(s, s.h.RowSource()))
+		r.token, r.choice = (*C.int32_t)(pinned(s, s.h.RowToken())), (*C.int32_t)(pinned(s, s.h.RowChoice()))
+		r.active = bits(active)
+		write(rows, &r)
+		return nil
+	})
 }
 
 // C reads an ep.Block as a serry_ep_block. This declaration fails to compile if their sizes differ.
 var _ = [1]struct{}{}[unsafe.Sizeof(ep.Block{})-unsafe.Sizeof(C.serry_ep_block{})]
 
 //export goEPPrepareCombine
-func goEPPrepareCombine(id C.serry_ep_step, options C.ep_combine_options_in, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPPrepareCombine(id C.serry_ep_step, options C.ep_combine_options_in, e *C.serry_error) C.int {
 	return withStep(id, e, func(s *step) error { return s.prepareCombine(options) })
 }
 
@@ -233,8 +226,7 @@ func (s *step) outputRows(unsummed bool) int {
 }
 
 //export goEPCombine
-func goEPCombine(id C.serry_ep_step, y C.bytes_in, weights C.floats_in, experts C.ids_in, started *C.int32_t, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPCombine(id C.serry_ep_step, y C.bytes_in, weights C.floats_in, experts C.ids_in, started *C.int32_t, e *C.serry_error) C.int {
 	return withStep(id, e, func(s *step) error {
 		if experts != nil && started == nil {
 			return refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_combine_if_routed: started is NULL")
@@ -257,8 +249,7 @@ func (s *step) combine(y unsafe.Pointer, weights *C.float, experts *C.int64_t) (
 }
 
 //export goEPResult
-func goEPResult(id C.serry_ep_step, output C.ep_output_in, result *C.serry_result, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPResult(id C.serry_ep_step, output C.ep_output_in, result *C.serry_result, e *C.serry_error) C.int {
 	return withStep(id, e, func(s *step) error { return s.result(output, result) })
 }
 
@@ -306,42 +297,23 @@ func (s *step) release() {
 }
 
 //export goEPOutputRows
-func goEPOutputRows(id C.serry_ep_step, y *unsafe.Pointer, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
-	s, ok := get[*step](uint64(id))
-	if !ok {
-		return fail(e, errStep, nil, 0)
-	}
-	if err := given("serry_ep_output_rows", "y", y); err != nil {
-		return fail(e, err, s.g, 0)
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	t, err := s.h.YTensor()
-	*y = pinned(s, t.Data)
-	if err != nil {
-		return fail(e, err, s.g, 0)
-	}
-	return C.SERRY_OK
+func goEPOutputRows(id C.serry_ep_step, y *unsafe.Pointer, e *C.serry_error) C.int {
+	return withStep(id, e, func(s *step) error {
+		if err := given("serry_ep_output_rows", "y", y); err != nil {
+			return err
+		}
+		t, err := s.h.YTensor()
+		*y = pinned(s, t.Data)
+		return err
+	})
 }
 
-// withStep runs f on the step behind a handle, with its layer's lock held. It reports f's error in e, and returns the error's code.
 func withStep(id C.serry_ep_step, e *C.serry_error, f func(*step) error) C.int {
-	s, ok := get[*step](uint64(id))
-	if !ok {
-		return fail(e, errStep, nil, 0)
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if err := f(s); err != nil {
-		return fail(e, err, s.g, 0)
-	}
-	return C.SERRY_OK
+	return withLocked(uint64(id), errStep, e, f)
 }
 
 //export goEPReserve
-func goEPReserve(id C.serry_ep_step, rows *C.serry_ep_rows, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPReserve(id C.serry_ep_step, rows *C.serry_ep_rows, e *C.serry_error) C.int {
 	return withStep(id, e, func(s *step) error {
 		if err := first(given("serry_ep_reserve", "rows", rows), sized(rows)); err != nil {
 			return err
@@ -360,8 +332,7 @@ type keptRows struct {
 }
 
 //export goEPKeepRows
-func goEPKeepRows(id C.serry_ep_step, rows C.bytes_in, memory *C.serry_ep_memory, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPKeepRows(id C.serry_ep_step, rows C.bytes_in, memory *C.serry_ep_memory, e *C.serry_error) C.int {
 	return withStep(id, e, func(s *step) error {
 		if err := given("serry_ep_keep_rows", "memory", memory); err != nil {
 			return err
@@ -390,41 +361,34 @@ func goEPFreeRows(id C.serry_ep_memory) {
 }
 
 //export goEPCheck
-func goEPCheck(id C.serry_ep_step, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPCheck(id C.serry_ep_step, e *C.serry_error) C.int {
 	return withStep(id, e, func(s *step) error { return s.h.Err() })
 }
 
 //export goEPFail
-func goEPFail(id C.serry_ep_step, why C.text_in, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPFail(id C.serry_ep_step, why C.text_in, e *C.serry_error) C.int {
 	return withStep(id, e, func(s *step) error {
 		return s.h.Fail(s.context(), errors.New(C.GoString(why)))
 	})
 }
 
 //export goEPKeepRouting
-func goEPKeepRouting(id C.serry_ep_step, routing *C.serry_ep_routing, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
-	s, ok := get[*step](uint64(id))
-	if !ok {
-		return fail(e, errStep, nil, 0)
-	}
-	if err := given("serry_ep_keep_routing", "routing", routing); err != nil {
-		return fail(e, err, s.g, 0)
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	r := s.h.Routing()
-	*routing = 0
-	if r == nil {
-		return fail(e, refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_keep_routing: the step has not been received, or has failed"), s.g, 0)
-	}
-	*routing = C.serry_ep_routing(handles.add(r))
-	if *routing == 0 {
-		return fail(e, errHandles, s.g, 0)
-	}
-	return C.SERRY_OK
+func goEPKeepRouting(id C.serry_ep_step, routing *C.serry_ep_routing, e *C.serry_error) C.int {
+	return withStep(id, e, func(s *step) error {
+		if err := given("serry_ep_keep_routing", "routing", routing); err != nil {
+			return err
+		}
+		r := s.h.Routing()
+		*routing = 0
+		if r == nil {
+			return refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_keep_routing: the step has not been received, or has failed")
+		}
+		*routing = C.serry_ep_routing(handles.add(r))
+		if *routing == 0 {
+			return errHandles
+		}
+		return nil
+	})
 }
 
 //export goEPFreeRouting

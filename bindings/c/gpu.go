@@ -9,14 +9,13 @@ import (
 	"context"
 	"errors"
 	"math"
-	"time"
 	"unsafe"
 
-	"github.com/serry-project/serry/internal/base/epport"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/executor"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 	"github.com/serry-project/serry/internal/compute/gpucopy"
+	"github.com/serry-project/serry/pg"
 )
 
 // prepareMemory checks a serry_memory_kind, and loads the CUDA driver if the call may need it.
@@ -39,8 +38,7 @@ func onHost[T any](name string, p *T) error {
 }
 
 //export goEPSetStream
-func goEPSetStream(handle C.serry_ep, stream C.uint64_t, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPSetStream(handle C.serry_ep, stream C.uint64_t, e *C.serry_error) C.int {
 	return withLayer(handle, e, func(l *layer) error {
 		l.gpu.stream = uintptr(stream)
 		l.gpu.update()
@@ -81,8 +79,7 @@ func (a *programAllocator) Alloc(d *gpu.Device, n int, stream uintptr) []byte {
 func (a *programAllocator) Free(b []byte) { C.allocator_free(a.functions, C.uint64_t(gpu.Address(b))) }
 
 //export goEPSetAllocator
-func goEPSetAllocator(handle C.serry_ep, allocator C.gpu_allocator_in, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPSetAllocator(handle C.serry_ep, allocator C.gpu_allocator_in, e *C.serry_error) C.int {
 	return withLayer(handle, e, func(l *layer) error {
 		functions, err := read(allocator)
 		if err != nil {
@@ -98,8 +95,7 @@ func goEPSetAllocator(handle C.serry_ep, allocator C.gpu_allocator_in, e *C.serr
 }
 
 //export goEPReserveGPU
-func goEPReserveGPU(handle C.serry_ep, ordinal C.int32_t, n C.uint64_t, e *C.serry_error) (code C.int) {
-	defer caught(&code, e)
+func goEPReserveGPU(handle C.serry_ep, ordinal C.int32_t, n C.uint64_t, e *C.serry_error) C.int {
 	return withLayer(handle, e, func(l *layer) error {
 		d, err := prepareGPU(ordinal)
 		if err != nil || n == 0 {
@@ -171,18 +167,12 @@ func goGPUCheck(ordinal C.int32_t, e *C.serry_error) (code C.int) {
 	return C.SERRY_OK
 }
 
-// gpuPort is the part of a group's private interface that goGPUFetch needs.
-type gpuPort interface {
-	Timeout() time.Duration
-	GPUFailed(err error) error
-}
-
 //export goGPUFetch
 func goGPUFetch(id C.serry_group, to unsafe.Pointer, from C.bytes_in, n, stream C.uint64_t, e *C.serry_error) (code C.int) {
 	defer caught(&code, e)
 	g, err := groupOf(id)
 	if err == nil && n > 0 {
-		err = fetch(epport.Of(g.Group).(gpuPort), to, unsafe.Pointer(from), uint64(n), uintptr(stream))
+		err = fetch(g.Group, to, unsafe.Pointer(from), uint64(n), uintptr(stream))
 	}
 	if err != nil {
 		return fail(e, err, g, 0)
@@ -190,7 +180,8 @@ func goGPUFetch(id C.serry_group, to unsafe.Pointer, from C.bytes_in, n, stream 
 	return C.SERRY_OK
 }
 
-func fetch(port gpuPort, to, from unsafe.Pointer, n uint64, stream uintptr) error {
+func fetch(g *pg.Group, to, from unsafe.Pointer, n uint64, stream uintptr) error {
+	port := g.Internal(portKey)
 	if to == nil || from == nil || n > math.MaxInt64/2 {
 		return refuse(C.SERRY_ERR_ARGUMENT, "serry_gpu_fetch: a pointer is NULL, or %d bytes are too many", n)
 	}

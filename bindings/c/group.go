@@ -9,7 +9,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/serry-project/serry/internal/base/epport"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -155,8 +154,7 @@ func (g *group) awaitPeers() {
 		groups = g.world.Groups()
 	}
 	for _, x := range groups {
-		port := epport.Of(x).(interface{ Delivered() bool })
-		for !port.Delivered() && time.Now().Before(deadline) {
+		for !x.Internal(portKey).Delivered() && time.Now().Before(deadline) {
 			time.Sleep(200 * time.Microsecond)
 		}
 	}
@@ -185,7 +183,7 @@ func goGiveUp(id C.serry_group, e *C.serry_error) (code C.int) {
 	if err != nil {
 		return fail(e, err, nil, 0)
 	}
-	epport.Of(g.Group).(interface{ GiveUp(error) }).GiveUp(errInterrupted)
+	g.Internal(portKey).GiveUp(errInterrupted)
 	return C.SERRY_OK
 }
 

@@ -15,20 +15,13 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// viewPort is the part of a group's internal interface that returns the views which all members know at the same point of their program.
-// pg.Group.Active may already show a later view.
-type viewPort interface {
-	GrownAt() uint64
-	WorldAt(epoch uint64) pg.Set
-}
-
-func (g *group) views() viewPort { return epport.Of(g.Group).(viewPort) }
+// portKey opens the internal methods of a group.
+var portKey epport.Key
 
 // mirror is an array in the program's memory that flags the active ranks. It changes only with the outcomes of the program's own calls, so
 // all survivors see the same ranks in it after the same collective. mu guards the array and the epochs.
 type mirror struct {
 	mu     sync.Mutex
-	views  viewPort
 	ranks  []int32
 	agreed uint64 // the newest epoch that a call has returned on all survivors
 	shown  uint64 // the epoch that ranks shows; after a failed message it may be newer than agreed
@@ -49,7 +42,7 @@ func (g *group) reflect(epoch uint64, err error) {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.agreed = max(m.agreed, epoch, m.views.GrownAt())
+	m.agreed = max(m.agreed, epoch, g.Internal(portKey).GrownAt())
 	m.show(g, m.agreed)
 }
 
@@ -59,7 +52,7 @@ func (g *group) reflectLocal(epoch uint64) {
 	if m := g.mirror.Load(); m != nil {
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		m.show(g, max(m.shown, epoch, m.views.GrownAt()))
+		m.show(g, max(m.shown, epoch, g.Internal(portKey).GrownAt()))
 	}
 }
 
@@ -68,7 +61,7 @@ func (m *mirror) show(g *group, epoch uint64) {
 		return
 	}
 	m.shown = epoch
-	active := g.ranks(m.views.WorldAt(epoch))
+	active := g.ranks(g.Internal(portKey).WorldAt(epoch))
 	for i := range m.ranks {
 		m.ranks[i] = int32(flag(active.Has(i)))
 	}
@@ -99,7 +92,7 @@ func goMirror(id C.serry_group, ranks *C.int32_t, count C.uint32_t, e *C.serry_e
 		g.mirror.Store(nil)
 		return C.SERRY_OK
 	}
-	g.mirror.Store(&mirror{views: g.views(), ranks: array[int32](ranks, int(count))})
+	g.mirror.Store(&mirror{ranks: array[int32](ranks, int(count))})
 	_, epoch := g.Active()
 	g.reflectLocal(epoch)
 	return C.SERRY_OK

@@ -402,7 +402,7 @@ func goBoundary(id C.serry_group, attach C.attach_call, arg unsafe.Pointer, time
 	}
 	p, err := w.Boundary(ctx, f)
 	if len(p.Joined) > 0 {
-		w.all.reflect(w.all.views().GrownAt(), err)
+		w.all.reflect(w.all.Internal(portKey).GrownAt(), err)
 	}
 	if err != nil {
 		return fail(e, err, w.all, 0)

@@ -180,15 +180,8 @@ type Manager struct {
 	send, recv []byte
 }
 
-// port is what a Manager needs of a group beyond its exported methods.
-type port interface {
-	Log() *slog.Logger
-	ListenHost() string
-	Work() epport.WorkMeter
-	MinRanks() int
-}
-
-func portOf(g *pg.Group) port { return epport.Of(g).(port) }
+// portKey opens the internal methods of a group.
+var portKey epport.Key
 
 // New loads this rank's initial experts. It does not communicate: the first Sync does, and there is no placement before it.
 //
@@ -207,19 +200,19 @@ func newManager(ctx context.Context, g *pg.Group, cfg Config) (_ *Manager, err e
 	if err := cfg.check(g); err != nil {
 		return nil, err
 	}
-	cfg.Log = cmp.Or(cfg.Log, portOf(g).Log())
+	cfg.Log = cmp.Or(cfg.Log, g.Internal(portKey).Log())
 	cfg.BytesPerSecond, cfg.Tolerance = cmp.Or(cfg.BytesPerSecond, DefaultBytesPerSecond), cmp.Or(cfg.Tolerance, DefaultTolerance)
 	cfg.RebalanceEvery = cmp.Or(cfg.RebalanceEvery, DefaultRebalanceEvery)
 	n := cfg.Layers * cfg.Experts
 	m := &Manager{cfg: cfg, group: g, engine: cfg.Engine, counts: make([]int64, n), loads: make([]int64, n), placements: make([]*route.Placement, cfg.Layers)}
 	if m.engine == nil {
-		host := portOf(g).ListenHost()
+		host := g.Internal(portKey).ListenHost()
 		if m.engine, err = transfer.Open(ctx, transfer.Config{Listen: []string{host}}); err != nil {
 			return nil, err
 		}
 	}
 	if cfg.AvoidSlowRanks {
-		m.speed = speedometer{meter: portOf(g).Work(), now: time.Now, counts: make([]int64, n)}
+		m.speed = speedometer{meter: g.Internal(portKey).Work(), now: time.Now, counts: make([]int64, n)}
 	}
 	m.store = newStore(&m.cfg, m.engine)
 	m.self = member{

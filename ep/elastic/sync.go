@@ -53,7 +53,7 @@ func (m *Manager) exchange(ctx context.Context) (roster, []int64, error) {
 	self.version, self.replicas, self.target = m.status.Version, m.store.replicas(), m.worker.goal()
 	self.speed, self.lasting = m.speed.Speed(), m.speed.Lasting()
 	self.recovered = m.speed.spared && !self.lasting
-	self.draining, self.leaving, self.minRanks = m.drain.asked, m.drain.granted, portOf(m.group).MinRanks()
+	self.draining, self.leaving, self.minRanks = m.drain.asked, m.drain.granted, m.group.Internal(portKey).MinRanks()
 	mine, sizes := self.encode(), make([]int64, m.group.Size())
 	if _, err := m.group.AllGather(ctx, pg.I64(sizes), pg.I64([]int64{int64(len(mine))}), nil); err != nil {
 		return nil, nil, err

@@ -163,7 +163,7 @@ func (b *Buffer) leaveIfBroken(err error) error {
 		b.locked(func() {
 			for s := range b.known {
 				if s.usable() {
-					_ = s.link.port.GPUFailed(err)
+					_ = s.link.group.Internal(portKey).GPUFailed(err)
 				}
 			}
 		})

@@ -147,7 +147,7 @@ func (d *desk) notice() {
 		case s == nil:
 			d.err = fmt.Errorf("rank %d could not begin a step in kernels with the other ranks", d.rank)
 		case problem == kernels.Deadline:
-			d.err = s.link.port.GPUFailed(errDeadline)
+			d.err = s.link.group.Internal(portKey).GPUFailed(errDeadline)
 		default:
 			d.err = fmt.Errorf("%w: the other ranks have gone on without rank %d", pg.ErrEvicted, d.rank)
 			if end := s.end.Load(); end != nil {

@@ -7,7 +7,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"log/slog"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -59,24 +58,13 @@ type GPU interface {
 	Drain() error
 }
 
-// port is the private interface of a pg.Group.
-type port interface {
-	Private(ctx context.Context, purpose string) (g *pg.Group, found bool, err error)
-	Quit(ctx context.Context) (abandoned bool, err error)
-	SetLanes(ctx context.Context, tag uint64, lanes ...epport.Lane) error
-	FailLane(lane epport.Lane, reason string)
-	BeforeAdmission(finish func(context.Context))
-	Uncombined(delta int)
-	GPUFailed(err error) error
-	Remote() bool
-	Log() *slog.Logger
-}
+// portKey opens the internal methods of a group.
+var portKey epport.Key
 
 // Link forms the sessions of a GPU with the ranks of one process group. Any goroutine may use it.
 type Link struct {
 	gpu     GPU
 	group   *pg.Group // a private one, in which the ranks exchange their cards
-	port    port
 	members uint8
 
 	timeout atomic.Int64
@@ -89,11 +77,11 @@ type Link struct {
 // NewLink is collective, but a replacement joins the link of the others without waiting. members has the
 // Card.Rank of each of the group's ranks, as bits.
 func NewLink(ctx context.Context, parent *pg.Group, gpu GPU, members uint8) (*Link, error) {
-	g, _, err := epport.Of(parent).(port).Private(ctx, "session")
+	g, _, err := parent.Internal(portKey).Private(ctx, "session")
 	if err != nil {
 		return nil, err
 	}
-	l := &Link{gpu: gpu, group: g, port: epport.Of(g).(port), members: members}
+	l := &Link{gpu: gpu, group: g, members: members}
 	l.SetTimeout(0)
 	return l, nil
 }
@@ -102,21 +90,21 @@ func NewLink(ctx context.Context, parent *pg.Group, gpu GPU, members uint8) (*Li
 // make sure that every rank's lanes are between the same two steps in such a Boundary.
 func (l *Link) DrainAtBoundaries() {
 	counted := 0
-	l.port.BeforeAdmission(func(context.Context) {
+	l.group.Internal(portKey).BeforeAdmission(func(context.Context) {
 		if err := l.gpu.Drain(); err != nil {
-			_ = l.port.GPUFailed(err) // the Boundary returns it
+			_ = l.group.Internal(portKey).GPUFailed(err) // the Boundary returns it
 		}
 		inFlight := 0
 		if s := l.current.Load(); s != nil && s.usable() {
 			inFlight = s.inFlight()
 		}
-		l.port.Uncombined(inFlight - counted)
+		l.group.Internal(portKey).Uncombined(inFlight - counted)
 		counted = inFlight
 	})
 }
 
 // SpansHosts reports whether an active rank shares no memory with this one.
-func (l *Link) SpansHosts() bool { return l.port.Remote() }
+func (l *Link) SpansHosts() bool { return l.group.Internal(portKey).Remote() }
 
 // SetTimeout sets how late a rank may be. 0 is the timeout of the group.
 func (l *Link) SetTimeout(d time.Duration) {
@@ -203,7 +191,7 @@ func (l *Link) form(ctx context.Context) (*Session, error) {
 		}
 	}
 	if err != nil {
-		_ = l.port.SetLanes(ctx, tag) // err says why the session has failed
+		_ = l.group.Internal(portKey).SetLanes(ctx, tag) // err says why the session has failed
 		s.stop(err)
 	}
 	return s, err
@@ -231,7 +219,7 @@ func (l *Link) prepare(ctx context.Context, s *Session, tag uint64) error {
 		}
 		lanes = append(lanes, x)
 	})
-	return l.port.SetLanes(ctx, tag, lanes...)
+	return l.group.Internal(portKey).SetLanes(ctx, tag, lanes...)
 }
 
 func (l *Link) mapAll(s *Session, cards []Card) error {
@@ -286,6 +274,6 @@ func (l *Link) Close(ctx context.Context) error {
 	if s := l.current.Load(); s != nil {
 		s.stop(pg.ErrClosed)
 	}
-	_, err := l.port.Quit(ctx)
+	_, err := l.group.Internal(portKey).Quit(ctx)
 	return err
 }

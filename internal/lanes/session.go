@@ -58,9 +58,9 @@ func (s *Session) Fail(reason string) {
 	if !s.failure.CompareAndSwap(nil, new(fmt.Errorf("%w: %s", ErrFailed, reason))) {
 		return
 	}
-	s.link.port.Log().Warn("a step in kernels has failed, so all ranks are masked", "why", reason)
+	s.link.group.Internal(portKey).Log().Warn("a step in kernels has failed, so all ranks are masked", "why", reason)
 	for i := range s.seats {
-		s.link.port.FailLane(&s.seats[i], reason)
+		s.link.group.Internal(portKey).FailLane(&s.seats[i], reason)
 	}
 }
 

@@ -1,5 +1,5 @@
-// Package epport gives package ep access to parts of a process group that are not public API.
+// Package epport gives serry's own packages access to parts of a process group that are not public API.
 package epport
 
-// Of returns the port of a *pg.Group. Package pg sets it; package ep declares the port's methods.
-var Of func(group any) any
+// Key is the argument of pg.Group.Internal. No other module can name its type.
+type Key struct{ _ struct{} }

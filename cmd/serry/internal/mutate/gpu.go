@@ -44,8 +44,8 @@ var GPU = []Mutation{
 	{
 		Name: "tokens are offered before they are packed", Property: "P2", File: "ep/gpu.go",
 		Test: "ep TestGPULayoutsAndTypes",
-		Old:  "func (s *stepState) finishOnGPU() error {\n",
-		New:  `func (s *stepState) finishOnGPU() error { if s.state == stateFree && s.gpu.staged.data != nil && broken.Is("tokens are offered before they are packed") { return nil }` + "\n",
+		Old:  "func (g *gpuRows) finish() error {\n",
+		New:  `func (g *gpuRows) finish() error { if g.step.state == stateFree && g.staged.data != nil && broken.Is("tokens are offered before they are packed") { return nil }` + "\n",
 	},
 	{
 		Name: "ep does not wait for the caller's stream", Property: "P2", File: "ep/gpu.go",
@@ -62,8 +62,8 @@ var GPU = []Mutation{
 	{
 		Name: "the host reads expert ids on the GPU", Property: "P5", File: "ep/gpu.go",
 		Test: "ep TestGPULayoutsAndTypes",
-		Old:  "onGPU.experts && in.Routing == nil",
-		New:  `onGPU.experts && in.Routing == nil && !broken.Is("the host reads expert ids on the GPU")`,
+		Old:  "expertsOnGPU && in.Routing == nil",
+		New:  `expertsOnGPU && in.Routing == nil && !broken.Is("the host reads expert ids on the GPU")`,
 	},
 	{
 		Name: "a kernel reads its peers after the exchange", Property: "P2", File: "collectives/gpuexchange.go",
@@ -72,10 +72,10 @@ var GPU = []Mutation{
 		New:  `if !broken.Is("a kernel reads its peers after the exchange") { r.copies.ticket = r.copies.exec.Ticket() }` + "\n",
 	},
 	{
-		Name: "a released step writes to its destination", Property: "P4", File: "ep/gpustep.go",
+		Name: "a released step writes to its destination", Property: "P4", File: "ep/gpurows.go",
 		Test: "ep TestGPUReleasedStepLeavesItsDestinationAlone",
-		Old:  "if !s.gpu.queued {",
-		New:  `if !s.gpu.queued || broken.Is("a released step writes to its destination") {`,
+		Old:  "if !g.queued {",
+		New:  `if !g.queued || broken.Is("a released step writes to its destination") {`,
 	},
 	{
 		Name: "a transfer completes before its copies", Property: "P2", File: "internal/compute/gpucopy/copier.go",

@@ -56,12 +56,12 @@ var Machine = []Mutation{
 `,
 	},
 	{
-		Name: "relayed rows are read before the hop", Property: "P2", File: "ep/dispatchhalf.go",
-		Old: "		s.in.fetch()\n",
-		New: `		s.in.fetch()
-		if broken.Is("relayed rows are read before the hop") {
-			d.relay.findRows()
-		}
+		Name: "relayed rows are read before the hop", Property: "P2", File: "ep/hostrows.go",
+		Old: "	s.in.fetch()\n",
+		New: `	s.in.fetch()
+	if broken.Is("relayed rows are read before the hop") {
+		s.disp.relay.findRows()
+	}
 `,
 	},
 	{

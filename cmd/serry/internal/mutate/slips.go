@@ -19,7 +19,7 @@ var Slips = []Mutation{
 	when("a disputed dispatch has no completion hop", "P12", "collectives/claim.go", "o.holds || disputed", "&& !"),
 	when("a deadlock with a step fails the groups", "P12", "fault/majority.go", "!none(a.Caller.Step)", "&& !"),
 	when("a cancellation fails a subgroup at once", "P13", "pg/interrupt.go", "&& isCancellation(err)", "&& !"),
-	when("a cancellation fails a buffer at once", "P13", "ep/new.go", "if interrupted", "&& !"),
+	when("a cancellation fails a buffer at once", "P13", "ep/groups.go", "if interrupted", "&& !"),
 	when("a panic fails the step", "P13", "ep/interrupt.go", "bug.Panicking()", "&& !"),
 	{
 		Name: "a mismatch evicts the rank that finds it", Property: "P14", File: "fault/judge.go",

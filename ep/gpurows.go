@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"github.com/serry-project/serry/collectives"
+	"github.com/serry-project/serry/internal/compute/blocks"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/executor"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
@@ -21,12 +22,11 @@ import (
 // A rank that cannot map the memory of all its peers copies their rows first, with one read from each. To keep those copies short, the
 // peers then make a pack for it in the dispatch too, which takes another kernel. Its sum reads only copies, so it runs after the exchange.
 
-// gpuStep is the part of a stepState that is used only with Config.GPU.
-type gpuStep struct {
-	exec    *executor.Executor // nil: the step is in host memory, or has failed before it used the GPU
-	stream  uintptr            // the caller's CUDA stream
-	located bool               // Batch.Located
-	routing routingLocations
+// gpuRows is the rowPath for Config.GPU.
+type gpuRows struct {
+	step   *stepState
+	exec   *executor.Executor // nil if the step has failed before it used the GPU
+	stream uintptr            // the caller's CUDA stream
 
 	staged rowMemory // all of this rank's tokens, in packed form
 	packs  rowMemory
@@ -39,8 +39,7 @@ type gpuStep struct {
 	received  [nTensors]rowMemory // the received tensors, if they come from allocator
 	borrowed  bool                // the step has taken memory from allocator
 
-	into    Destination
-	counts  []int32   // scratch for into.Counts
+	counts  []int32   // scratch for Destination.Counts
 	weights []float32 // the weights of the received rows, in the layout PerRank
 
 	sumWeights rowMemory          // a GPU copy of the weights that were passed to the combine; unused if they had to be copied to the host
@@ -49,9 +48,24 @@ type gpuStep struct {
 
 	moves   kernels.Moves
 	columns []kernels.Column
+
+	gpuRelay
 }
 
-func (g *gpuStep) reset() {
+func (g *gpuRows) bind(s *stepState) {
+	g.step, g.from, g.relayBlocks = s, make([][]byte, s.b.size), make([][]byte, s.b.size)
+	g.pullAgain, g.add = g.pullFromRelays, g.addHostSums
+}
+
+func (g *gpuRows) alloc(m *rowMemory, _ blocks.Use, n int) error {
+	if g.exec == nil {
+		return g.step.knownErr()
+	}
+	return m.getOnGPU(g.exec.Pool, n, true)
+}
+
+func (g *gpuRows) release() {
+	g.copies.put()
 	g.staged.put()
 	g.packs.put()
 	g.pulled.put()
@@ -59,33 +73,31 @@ func (g *gpuStep) reset() {
 	for i := 0; g.borrowed && i < nTensors; i++ {
 		g.received[i].put()
 	}
-	g.allocator, g.borrowed = nil, false
-	g.exec, g.located, g.queued, g.into = nil, false, false, Destination{}
+	g.exec, g.allocator, g.borrowed, g.queued = nil, nil, false, false
 }
 
-func (g *gpuStep) pack(rank int) []byte { return g.packs.data[g.starts[rank]:g.starts[rank+1]] }
+func (g *gpuRows) pack(rank int) []byte { return g.packs.data[g.starts[rank]:g.starts[rank+1]] }
 
 // offer writes a reference to rows in the pool into a part.
-func (s *stepState) offer(mem *collectives.Blocks, dst, rows []byte) {
-	if err := mem.Offer(dst, rows, s.gpu.exec.Pool); err != nil {
-		_ = s.b.gpuFailed(err) // Fill cannot return an error, so the next call reports it
+func (g *gpuRows) offer(mem *collectives.Blocks, dst, rows []byte) {
+	if err := mem.Offer(dst, rows, g.exec.Pool); err != nil {
+		_ = g.step.b.gpuFailed(err) // Fill cannot return an error, so the next call reports it
 	}
 }
 
-// leaveCallerMemory makes sure that a step without an outcome no longer touches the caller's memory, which the caller may free after
-// Release. It waits for a kernel that an unfinished exchange has started.
-func (s *stepState) leaveCallerMemory() {
-	s.gpu.into, s.gpu.allocator, s.form.sums, s.form.bias = Destination{}, nil, nil, [2][]byte{}
-	if !s.gpu.queued {
+// detach waits for a kernel that an unfinished exchange has started.
+func (g *gpuRows) detach() {
+	g.allocator = nil
+	if !g.queued {
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), s.gpuLimit())
+	ctx, cancel := context.WithTimeout(context.Background(), g.gpuLimit())
 	defer cancel()
-	stream, err := s.gpu.exec.Device.SharedStream(gpu.ForGroups)
+	stream, err := g.exec.Device.SharedStream(gpu.ForGroups)
 	if err == nil {
 		err = stream.Synchronize(ctx)
 	}
 	if err != nil {
-		_ = s.b.gpuFailed(err) // the Buffer's next call reports it
+		_ = g.step.b.gpuFailed(err) // the Buffer's next call reports it
 	}
 }
