@@ -31,9 +31,9 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: | # the last is the default, for which the wheel gets its torch adapter
-            3.14
+            3.15
             3.11
-      - run: make release OTHER_PYTHONS=python3.14
+      - run: make release OTHER_PYTHONS=python3.15
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --generate-notes dist/*
         env:
           GH_TOKEN: ${{ github.token }}
