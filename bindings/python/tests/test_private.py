@@ -1,6 +1,10 @@
 """serry's uses of private parts of torch and accelerate, with other backends and with parts that have changed shape."""
 
+import ast
+import graphlib
+import importlib.util
 import inspect
+import pathlib
 import pickle
 import types
 import warnings
@@ -178,3 +182,17 @@ def beside_a_python_group(rank):
 
 def test_beside_a_group_that_is_written_in_python():
     ranks.run(beside_a_python_group, 2)
+
+
+def test_imports_have_no_cycle():
+    """Imports inside functions count too."""
+    root, graph = pathlib.Path(__file__).parents[1] / "src", {}
+    files = {".".join(f.relative_to(root).with_suffix("").parts).removesuffix(".__init__"): f for f in root.glob("serry/**/*.py")}
+    for name, file in files.items():
+        package = ".".join(file.parent.relative_to(root).parts)
+        graph[name] = set()
+        for node in ast.walk(ast.parse(file.read_text())):
+            if isinstance(node, ast.ImportFrom) and node.level:
+                base = importlib.util.resolve_name("." * node.level + (node.module or ""), package)
+                graph[name] |= {f"{base}.{a.name}" if f"{base}.{a.name}" in files else base for a in node.names}
+    graphlib.TopologicalSorter(graph).prepare()

@@ -7,6 +7,7 @@ unmasked ranks has a group of its own. Experts keep Mooncake's numbering: rank r
 from __future__ import annotations
 
 import contextlib
+import functools
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -16,17 +17,17 @@ from typing import Any, Literal
 import serry
 import torch
 import torch.distributed as dist
-from serry.ep import _abi, _checks, _hooks, _padded, _replay, _world
+from serry._compiler import not_compiled
+from serry.ep import _abi, _checks, _eager, _padded, _replay, _world
 from serry.ep._errors import Deadlock, reason
 from serry.ep._lane_steps import LaneHandle
 from serry.ep._lanes import Lanes, Link
-from serry.ep._padded import PaddedHandle
+from serry.ep._padded import Combined, Dispatched, Hook, PaddedHandle
 from serry.errors import ranks_of
 
 Policy = Literal["drop", "fail"]
-Hook = Callable[[], None]
-OnLoss = Callable[[list[int]], None]
-"""Gets the members that are lost, which may be none, when a dispatch or combine has ended."""
+OnLoss = Callable[["Session", list[int]], None]
+"""Gets the members that a session has lost, which may be none, when a dispatch or combine has ended."""
 
 
 class MasksDiffer(dist.DistBackendError):  # type: ignore[misc]
@@ -42,11 +43,7 @@ class Handle(PaddedHandle):
 class Steps(serry.ep.Buffer):
     """The buffer of a session. It only links the lanes, which all sessions of a Mooncake buffer share."""
 
-    _column_major_scales, _lends = True, False
-    routing: torch.Tensor | None = None
-    """The experts of the next dispatch on the host, if the session has them there already."""
-    renumbering: _abi.Renumbering | None = None
-    """That of the next dispatch."""
+    _lends = False
 
     def __init__(self, backend: Any, policy: Policy, members: list[int], lanes: Lanes | None, own_world: bool) -> None:
         self._members, self._borrowed, self._own_world = members, lanes, own_world
@@ -57,11 +54,6 @@ class Steps(serry.ep.Buffer):
 
     def _new_link(self, lanes: Lanes | None) -> Link:
         return Link(lanes, self._channel.backend, sum(1 << rank for rank in self._members) & 255, drains=not self._own_world)
-
-    def _start(self, shape: Any, ids: torch.Tensor, layer: int, **pointers: Any) -> serry.ep.Handle:
-        if self.renumbering is not None:
-            pointers |= {"renumber": self.renumbering, "renumber_count": len(self.renumbering)}
-        return super()._start(shape, ids if self.routing is None else self.routing, layer, **pointers)
 
 
 @dataclass(frozen=True)
@@ -81,6 +73,11 @@ class Sizes:
 
     def request(self, x: Any, topk_idx: Any, options: _padded.Options) -> _padded.Request:
         return _padded.Request(x, topk_idx, self.max_tokens, self.local_experts(), self.ranks, None, options)
+
+    def in_graph(self, x: Any, topk_idx: Any, options: _padded.Options, replay: Callable[..., None]) -> tuple[_padded.Request, Any, Any]:
+        """Checks a captured dispatch. It needs no session: each replay chooses one."""
+        request = self.request(x, topk_idx, options)
+        return request, request.shape(self.experts, False), functools.partial(replay, self.ranks, request.local)
 
 
 def size_hint(num_max_dispatch_tokens_per_rank: int, hidden: int, num_ranks: int, num_experts: int) -> int:
@@ -148,93 +145,66 @@ class Session:
             self._layout = (members, ranks, local), local * len(members), None if len(members) == ranks else _abi.renumbering(ids)
         return self._layout[1:]
 
-    def refuse(self, error: ValueError, later: bool, fp8: bool) -> tuple[Any, torch.Tensor, Handle, serry.ep.EventOverlap, Hook]:
+    def refuse(self, error: ValueError, later: bool, fp8: bool) -> Dispatched:
         """Fails the dispatch that the other ranks are making. It raises, or if later, returns a hook that does."""
-        if not later:
-            self.buffer._channel.refuse(str(error))
-        received, counts, step, event, hook = _hooks.refused_dispatch(self.buffer._channel, error, fp8)
+        received, counts, step, event, hook = _eager.refuse(self.buffer._channel, error, later, fp8)
         handle = Handle()
         handle.session, handle.native = self, step
         return received, counts, handle, event, hook
 
-    def refuse_combine(self, error: ValueError, later: bool) -> tuple[torch.Tensor, serry.ep.EventOverlap, Hook]:
-        """Fails the combine that the other ranks are making, likewise."""
-        try:
-            self.buffer._channel.refuse_combine(str(error))
-        except serry.ep.StepFailed as failure:
-            if not later:
-                raise
-            return _hooks.failed_combine(failure)
-
+    @not_compiled
     def dispatch(
-        self,
-        x: Any,
-        topk_idx: Any,
-        sizes: Sizes,
-        more: tuple[int, ...],
-        after: OnLoss,
-        return_recv_hook: bool,
-        on_host: torch.Tensor | None = None,
-        **options: Any,
-    ) -> tuple[Any, torch.Tensor, Handle, serry.ep.EventOverlap, Hook | None]:
-        """Runs a dispatch. more are the last elements of the handle. on_host is a copy of topk_idx, if the caller has one."""
+        self, x: Any, topk_idx: Any, sizes: Sizes, options: _padded.Options, later: bool, after: OnLoss, fields: int, on_host: Any = None
+    ) -> Dispatched:
+        """Runs an eager dispatch, whose handle has so many fields. on_host is a copy of topk_idx, if the caller has one."""
         try:
-            experts, renumbering = self._layer(sizes.ranks, sizes.local_experts())
+            experts, table = self._layer(sizes.ranks, sizes.local_experts())
             limit = _checks.number("num_max_dispatch_tokens_per_rank", sizes.max_tokens, 1)
         except ValueError as error:
-            return self.refuse(error, return_recv_hook, options["use_fp8"])
-        self.buffer.routing, self.buffer.renumbering = on_host, renumbering
-        try:
-            with self._watched():
-                received, counts, step, event, arrive = self.buffer.low_latency_dispatch(
-                    x, topk_idx, limit, experts, return_recv_hook=True, rows_per_expert=sizes.ranks * limit, **options
-                )
-        finally:
-            self.buffer.routing = self.buffer.renumbering = None
-        handle = Handle.of(step, tuple(self.members), sizes.ranks, more)
+            return self.refuse(error, later, options.use_fp8)
+        checked = functools.partial(self.buffer._request, x, topk_idx, limit, experts, sizes.ranks * limit, options)
+        with self._watched():
+            received, counts, step, event, arrive = _eager.dispatch(
+                self.buffer._channel, checked, True, True, options.use_fp8, on_host, renumber=table, renumber_count=len(table or ())
+            )
+        more = sizes.max_tokens, x.shape[-1] if isinstance(x, torch.Tensor) and x.dim() else 0, sizes.experts
+        handle = Handle.of(step, tuple(self.members), sizes.ranks, more[: fields - 2])
         handle.session = self
 
         def hook() -> None:
             assert arrive is not None
             with self._watched():
                 arrive()
-            after(self.lost())
+            after(self, self.lost())
 
-        return received, counts, handle, event, _now_or_later(hook, return_recv_hook)
+        return received, counts, handle, event, _now_or_later(hook, later)
 
-    def combine(
-        self, x: Any, topk_idx: Any, topk_weights: Any, handle: Handle, after: OnLoss, return_recv_hook: bool, **options: Any
-    ) -> tuple[torch.Tensor, serry.ep.EventOverlap, Hook | None]:
-        out, event, arrive = self.buffer.low_latency_combine(x, topk_idx, topk_weights, handle.native, return_recv_hook=True, **options)
+    @not_compiled
+    def combine(self, results: _padded.Results, after: OnLoss) -> Combined:
+        """Runs an eager combine."""
+        native = results.handle.native
+        out, event, arrive = _eager.combine(self.buffer._channel, results._replace(handle=native, with_hook=True))
 
         def hook() -> None:
             assert arrive is not None
             arrive()
-            after(self._absent(handle.native.active_ranks))
+            after(self, self._absent(native.active_ranks))
 
-        return out, event, _now_or_later(hook, return_recv_hook)
+        return out, event, _now_or_later(hook, results.with_hook)
 
-    def replay_dispatch(self, dispatch: _replay.Dispatch, ranks: int, local: int) -> list[int]:
-        """Replays a dispatch, and returns the members that it went without."""
+    def replay_dispatch(self, dispatch: _replay.Dispatch, ranks: int, local: int, after: OnLoss) -> None:
         channel, dispatch.owner = self.buffer._channel, self
         try:
             dispatch.run(channel, *self._layer(ranks, local))
         except dist.DistBackendError:
             with self._watched():
                 raise
-        return self._absent_from(channel.dispatch_ranks)
+        if lost := self._absent_from(channel.dispatch_ranks):
+            after(self, lost)
 
-    def replay_combine(self, combine: _replay.Combine) -> list[int]:
-        """Replays the combine of such a dispatch, likewise."""
-        return self._absent_from(combine.run().result.active)
-
-
-def capture_dispatch(
-    x: Any, topk_idx: Any, sizes: Sizes, options: _padded.Options, replay: Callable[[_replay.Dispatch], None], with_hook: bool
-) -> tuple[Any, torch.Tensor, Any, serry.ep.EventOverlap, Hook | None]:
-    """Returns the results of a dispatch in a CUDA graph. It needs no session: each replay chooses one, and calls replay_dispatch."""
-    request = sizes.request(x, topk_idx, options)
-    return _replay.capture_dispatch(request, request.shape(sizes.experts, False), Steps._column_major_scales, replay, with_hook)
+    def replay_combine(self, combine: _replay.Combine, after: OnLoss) -> None:
+        if lost := self._absent_from(combine.run().result.active):
+            after(self, lost)
 
 
 def combine_buffer(handle: Any) -> torch.Tensor:

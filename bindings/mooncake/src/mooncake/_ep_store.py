@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import time
 from collections.abc import Callable, Iterable
 from datetime import timedelta
@@ -12,10 +11,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from serry import _graphs
-from serry.ep import EventOverlap, _checks, _kernels, _lane_steps, _lanes, _padded, _replay, _world
+from serry.ep import EventOverlap, _checks, _eager, _kernels, _lane_steps, _lanes, _low_latency, _padded, _replay, _world
+from serry.ep._padded import Hook
 from serry.errors import ranks_of
 
-from ._ep_session import Handle, Hook, Session, Sizes, capture_dispatch, checked_handle, combine_buffer, size_hint, world_of_one
+from ._ep_session import Handle, Session, Sizes, checked_handle, combine_buffer, size_hint, world_of_one
 
 _MAX_RANKS = 1024
 _NO_CARD = b"none"
@@ -37,6 +37,7 @@ class StoreBuffer:
 
     get_low_latency_buffer_size_hint = get_rdma_size_hint = staticmethod(size_hint)
     capture = staticmethod(_kernels.KernelSettings.capture)
+    get_next_combine_buffer = staticmethod(combine_buffer)
 
     def __init__(
         self,
@@ -239,7 +240,7 @@ class StoreBuffer:
         return Session(_world.join(store, name, members.index(self.rank), len(members), timeout), members, lanes=self._lanes)
 
     def _record(self, session: Session, lost: list[int]) -> None:
-        if session in self._sessions:
+        if lost and session in self._sessions:
             self._masked |= self._sessions[session].intersection(lost)
             self._sessions[session].difference_update(lost)
             self._publish_mask()
@@ -269,24 +270,25 @@ class StoreBuffer:
         local, options = self.num_experts_per_rank, _padded.Options(use_fp8, round_scale, use_ue8m0, *stats)
         experts, limit = self.group_size * local if num_experts is None else num_experts, num_max_dispatch_tokens_per_rank
 
-        def checked() -> tuple[_padded.Request, _lane_steps.Watch]:
-            return Sizes(self._ranks_with(experts, [self.rank]), experts, limit).request(x, topk_idx, options), _lane_steps.Watch()
+        def sizes(members: list[int]) -> Sizes:
+            return Sizes(self._ranks_with(experts, members), experts, limit)
 
-        lanes = self._linked_lanes(x)
-        if lanes and (results := _lane_steps.dispatch(lanes, checked, True, return_recv_hook, fields=4)):
-            return results
-        if _graphs.capturing(x):
+        def in_kernels() -> tuple[_padded.Request, _lane_steps.Watch]:
+            return sizes([self.rank]).request(x, topk_idx, options), _lane_steps.Watch()
+
+        def in_graph() -> Any:
             self._peers("", ())
-            sizes = Sizes(self._ranks_with(experts, [self.rank]), experts, limit)
-            replay = functools.partial(self._replay_dispatch, sizes.ranks, local)
-            return capture_dispatch(x, topk_idx, sizes, options, replay, return_recv_hook)
-        session = self._session()
-        try:
-            sizes = Sizes(self._ranks_with(experts, session.members), experts, limit)
-        except ValueError as error:
-            return session.refuse(error, return_recv_hook, use_fp8)
-        more = limit, x.shape[-1] if isinstance(x, torch.Tensor) and x.dim() else 0
-        return session.dispatch(x, topk_idx, sizes, more, functools.partial(self._record, session), return_recv_hook, **options._asdict())
+            return sizes([self.rank]).in_graph(x, topk_idx, options, self._replay_dispatch)
+
+        def eagerly() -> _padded.Dispatched:
+            session = self._session()
+            try:
+                checked = sizes(session.members)
+            except ValueError as error:
+                return session.refuse(error, return_recv_hook, use_fp8)
+            return session.dispatch(x, topk_idx, checked, options, return_recv_hook, self._record, 4)
+
+        return _low_latency.dispatch(x, return_recv_hook, self._linked_lanes(x), in_kernels, in_graph, eagerly, fields=4)
 
     def _ranks_with(self, experts: int, members: list[int]) -> int:
         """Returns how many ranks have so many experts. It raises ValueError unless those include the members."""
@@ -302,17 +304,10 @@ class StoreBuffer:
         if session.members[-1] >= ranks:
             session.buffer._channel.refuse(f"the CUDA graph has the experts of {ranks} ranks, but ranks {session.members} are active")
         try:
-            lost = session.replay_dispatch(dispatch, ranks, local)
+            session.replay_dispatch(dispatch, ranks, local, self._record)
         except dist.DistBackendError:
             self._forget_evictions()
             raise
-        if lost:
-            self._record(session, lost)
-
-    def _replay_combine(self, combine: _replay.Combine) -> None:
-        session = combine.dispatch.owner
-        if lost := session.replay_combine(combine):
-            self._record(session, lost)
 
     def combine(
         self,
@@ -328,20 +323,15 @@ class StoreBuffer:
         combine_wait_recv_cost_stats: torch.Tensor | None = None,
     ) -> tuple[torch.Tensor, EventOverlap, Hook | None]:
         """Returns (combined_x, event, hook)."""
-        options: dict[str, Any] = {"zero_copy": zero_copy, "out": out, "combine_wait_recv_cost_stats": combine_wait_recv_cost_stats}
-        if self._lanes and _lane_steps.takes_combine(self._lanes, handle):
-            return _lane_steps.combine(self._lanes, x, topk_idx, topk_weights, handle, return_recv_hook, **options)
-        if _graphs.capturing(x):
-            return _replay.capture_combine(x, topk_idx, topk_weights, handle, self._replay_combine, return_recv_hook, **options)
-        try:
-            session = checked_handle(handle).session
-        except ValueError as error:
-            return self._session().refuse_combine(error, return_recv_hook)
-        return session.combine(x, topk_idx, topk_weights, handle, lambda lost: self._record(session, lost), return_recv_hook, **options)
+        results = _padded.Results(x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out, combine_wait_recv_cost_stats)
+        return _low_latency.combine(results, self._lanes, self._combine, lambda c: c.dispatch.owner.replay_combine(c, self._record))
 
-    def get_next_combine_buffer(self, handle: Handle) -> torch.Tensor:
-        """Returns memory for the experts' results, which combine takes with zero_copy=True."""
-        return combine_buffer(handle)
+    def _combine(self, results: _padded.Results) -> _padded.Combined:
+        try:
+            session = checked_handle(results.handle).session
+        except ValueError as error:
+            return _eager.combine(self._session().buffer._channel, results, error)
+        return session.combine(results, self._record)
 
     def get_comm_stream(self) -> Any:
         """Returns the current stream, which steps follow."""

@@ -9,11 +9,11 @@ import functools
 from typing import Any
 
 import torch
-from serry import _graphs
-from serry.ep import EventOverlap, _checks, _lane_steps, _padded, _replay
+from serry.ep import EventOverlap, _checks, _eager, _lane_steps, _low_latency, _padded, _replay
+from serry.ep._padded import Hook
 
 from ._ep_pool import Pool
-from ._ep_session import Handle, Hook, OnLoss, Session, Sizes, capture_dispatch, checked_handle, combine_buffer, size_hint
+from ._ep_session import Handle, Session, Sizes, checked_handle, combine_buffer, size_hint
 from ._ep_store import StoreBuffer
 from ._group import Group, bits
 
@@ -26,6 +26,7 @@ class Buffer:
     create_elastic = StoreBuffer
     capture = staticmethod(StoreBuffer.capture)
     get_ep_buffer_size_hint = get_low_latency_buffer_size_hint = get_rdma_size_hint = staticmethod(size_hint)
+    get_next_combine_buffer = staticmethod(combine_buffer)
     _use_fallback = False
 
     def __init__(self, group: Any, num_ep_buffer_bytes: int = 0, disable_p2p: bool = False) -> None:
@@ -96,14 +97,6 @@ class Buffer:
         both = channel.fetch(both)
         return both[2 * ids.numel() :], both[: 2 * ids.numel()].view(torch.int64).view(ids.shape)
 
-    def _recorder(self, active_ranks: torch.Tensor | None) -> OnLoss:
-        def record(lost: list[int]) -> None:
-            if lost and active_ranks is not None:
-                for rank in lost:  # a list as the index would be copied to the GPU, which waits for it
-                    active_ranks[rank : rank + 1].zero_()
-
-        return record
-
     def dispatch(
         self,
         x: torch.Tensor,
@@ -124,31 +117,29 @@ class Buffer:
             timeout_us: how late a living rank may be before it is evicted; -1 is the timeout of the group.
             use_fp8: None is True.
         """
-        limit, fp8 = num_max_dispatch_tokens_per_rank, use_fp8 is not False
+        limit, options = num_max_dispatch_tokens_per_rank, _padded.Options(use_fp8 is not False)
 
-        def checked() -> tuple[_padded.Request, _lane_steps.Watch]:
-            request = Sizes(self.group_size, num_experts, limit).request(x, topk_idx, _padded.Options(fp8))
-            return request, self._watch(active_ranks, timeout_us)
+        def sizes() -> Sizes:
+            return Sizes(self.group_size, num_experts, limit)
 
-        if self._pool.lanes is not None:
-            if self._pool.follow(self.group) is not self._world:
-                self._start_over()
-            lanes = self._pool.linked_lanes()
-            if lanes and (results := _lane_steps.dispatch(lanes, checked, True, return_recv_hook)):
-                return results
-        if _graphs.capturing(x):
+        def in_kernels() -> tuple[_padded.Request, _lane_steps.Watch]:
+            return sizes().request(x, topk_idx, options), self._watch(active_ranks, timeout_us)
+
+        def in_graph() -> Any:
             self._mask(active_ranks)
-            sizes = Sizes(self.group_size, num_experts, limit)
-            replay = functools.partial(self._replay_dispatch, active_ranks, _seconds(timeout_us), sizes.ranks, sizes.local_experts())
-            return capture_dispatch(x, topk_idx, sizes, _padded.Options(fp8), replay, return_recv_hook)
-        try:
-            mask, timeout = self._mask(active_ranks), _seconds(timeout_us)
-        except ValueError as error:
-            return self._session().refuse(error, return_recv_hook, fp8)
-        session, ids = self._session_for(mask, timeout, topk_idx)
-        sizes = Sizes(self.group_size, num_experts, limit)
-        more = limit, x.shape[-1] if isinstance(x, torch.Tensor) and x.dim() else 0, num_experts
-        return session.dispatch(x, topk_idx, sizes, more, self._recorder(active_ranks), return_recv_hook, ids, use_fp8=fp8)
+            return sizes().in_graph(x, topk_idx, options, functools.partial(self._replay_dispatch, active_ranks, _seconds(timeout_us)))
+
+        def eagerly() -> _padded.Dispatched:
+            try:
+                mask, timeout = self._mask(active_ranks), _seconds(timeout_us)
+            except ValueError as error:
+                return self._session().refuse(error, return_recv_hook, options.use_fp8)
+            session, ids = self._session_for(mask, timeout, topk_idx)
+            return session.dispatch(x, topk_idx, sizes(), options, return_recv_hook, functools.partial(_record, active_ranks), 5, ids)
+
+        if self._pool.lanes is not None and self._pool.follow(self.group) is not self._world:
+            self._start_over()
+        return _low_latency.dispatch(x, return_recv_hook, self._pool.lanes and self._pool.linked_lanes(), in_kernels, in_graph, eagerly)
 
     def _session_for(self, mask: torch.Tensor, timeout: float | None, topk_idx: Any) -> tuple[Session, torch.Tensor | None]:
         """Returns the session of a dispatch, and its ids if they have come to the host with the mask."""
@@ -168,12 +159,7 @@ class Buffer:
         session, _ = self._session_for(self._mask(active_ranks), timeout, None)
         if self.group_size != ranks:
             session.buffer._channel.refuse(f"the CUDA graph is for {ranks} ranks, but the group has {self.group_size}: capture it again")
-        self._recorder(active_ranks)(session.replay_dispatch(dispatch, ranks, local))
-
-    def _replay_combine(self, active_ranks: torch.Tensor | None, timeout: float | None, combine: _replay.Combine) -> None:
-        session = combine.dispatch.owner
-        session.buffer.set_timeout(timeout)
-        self._recorder(active_ranks)(session.replay_combine(combine))
+        session.replay_dispatch(dispatch, ranks, local, functools.partial(_record, active_ranks))
 
     def combine(
         self,
@@ -189,25 +175,28 @@ class Buffer:
         out: torch.Tensor | None = None,
     ) -> tuple[torch.Tensor, EventOverlap, Hook | None]:
         """Sums the experts' rows at each token's source, and returns (combined_x, event, hook). Lost ranks become 0 in active_ranks."""
-        if (lanes := self._pool.lanes) and _lane_steps.takes_combine(lanes, handle):
-            checked = functools.partial(self._watch, active_ranks, timeout_us)
-            return _lane_steps.combine(lanes, x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out, checked=checked)
-        if _graphs.capturing(x):
-            self._mask(active_ranks)
-            replay = functools.partial(self._replay_combine, active_ranks, _seconds(timeout_us))
-            return _replay.capture_combine(x, topk_idx, topk_weights, handle, replay, return_recv_hook, zero_copy, out)
-        try:
-            session, _, timeout = checked_handle(handle).session, self._mask(active_ranks), _seconds(timeout_us)
-        except ValueError as error:
-            return self._session().refuse_combine(error, return_recv_hook)
-        session.buffer.set_timeout(timeout)
-        return session.combine(
-            x, topk_idx, topk_weights, handle, self._recorder(active_ranks), return_recv_hook, zero_copy=zero_copy, out=out
-        )
+        record = functools.partial(_record, active_ranks)
 
-    def get_next_combine_buffer(self, handle: Handle) -> torch.Tensor:
-        """Returns memory for the experts' results, which combine takes with zero_copy=True."""
-        return combine_buffer(handle)
+        def replay(combine: _replay.Combine) -> None:
+            combine.dispatch.owner.buffer.set_timeout(_seconds(timeout_us))
+            combine.dispatch.owner.replay_combine(combine, record)
+
+        def eagerly(results: _padded.Results) -> _padded.Combined:
+            try:
+                session, _, timeout = checked_handle(handle).session, self._mask(active_ranks), _seconds(timeout_us)
+            except ValueError as error:
+                return _eager.combine(self._session().buffer._channel, results, error)
+            session.buffer.set_timeout(timeout)
+            return session.combine(results, record)
+
+        results = _padded.Results(x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out)
+        return _low_latency.combine(results, self._pool.lanes, eagerly, replay, lambda: self._watch(active_ranks, timeout_us))
+
+
+def _record(active_ranks: torch.Tensor | None, _: Session, lost: list[int]) -> None:
+    if active_ranks is not None:
+        for rank in lost:  # a list as the index would be copied to the GPU, which waits for it
+            active_ranks[rank : rank + 1].zero_()
 
 
 def _seconds(timeout_us: Any) -> float | None:

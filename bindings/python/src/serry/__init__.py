@@ -27,7 +27,7 @@ def _needs_torch_interface() -> bool:
 
 if TYPE_CHECKING or _needs_torch_interface():
     from . import _losses, ep, eplb, errors, weights
-    from ._backend import Options, register
+    from ._backend import Options
     from ._control import (
         Event,
         Joined,
@@ -45,6 +45,7 @@ if TYPE_CHECKING or _needs_torch_interface():
         waiting,
     )
     from ._ddp import ddp_hook
+    from ._patches import register
     from ._survivors import shrink
     from .errors import Code, Evicted, Failure, SourceLost
 

@@ -11,11 +11,9 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import Backend as _C10dBackend
 
-from . import _attached, _loader, _losses, _native, _patches, _private, _rendezvous
+from . import _attached, _loader, _losses, _native, _private, _rendezvous
 
-__all__ = ["Options", "create", "register"]
-
-_registered = False
+__all__ = ["Options", "create"]
 
 
 @dataclass
@@ -49,24 +47,6 @@ class Options:
         if t is not None and not (isinstance(t, torch.Tensor) and t.dtype == torch.int32 and t.device.type == "cpu" and t.dim() == 1 and t.is_contiguous()):
             got = f"{t.dtype}, {list(t.shape)}, on {t.device}" if isinstance(t, torch.Tensor) else f"a {type(t).__name__}"
             raise ValueError(f"serry.Options: active_ranks must be a contiguous one-dimensional int32 CPU tensor, but got {got}")
-
-
-def register() -> None:
-    """Makes torch.distributed know the backend ``serry``, for cpu and cuda, and the scheme ``serry://``. ``import serry`` does it;
-    from torch 2.14 on torch calls it itself where the name is used."""
-    global _registered
-    if not _registered:
-        dist.Backend.register_backend("serry", _create_for_program, extended_api=True, devices=["cpu", "cuda"])
-        _registered = True
-        _patches.install(native_group)
-    _rendezvous.register()
-
-
-def _create_for_program(about: Any, options: Any = None) -> Any:
-    """Is create for the groups of init_process_group and new_group, whose options are the program's own."""
-    if isinstance(options, Options) and options.on_failure is not None:
-        _losses.chosen(options.on_failure)
-    return create(about, options)
 
 
 def create(about: Any, options: Any = None, *, host: str | None = None, engine: int = 0) -> Any:

@@ -1,4 +1,4 @@
-"""Changes to functions of torch, accelerate and transformers that have no hook for other backends.
+"""Registers the backend, with changes to functions of torch, accelerate and transformers that have no hook for other backends.
 
 Each patch applies only to serry's groups and passes on the arguments that it does not know. If its target has changed shape, it
 leaves the target alone and warns once.
@@ -8,23 +8,37 @@ from __future__ import annotations
 
 import dis
 import functools
-import importlib.machinery
-import importlib.util
 import inspect
-import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
 import torch.distributed as dist
+from _serry_plugin.imports import when_imported
 from torch.distributed import distributed_c10d
 
-from . import _checkpoint, _meshes, _native
+from . import _checkpoint, _losses, _meshes, _native, _rendezvous
+from ._backend import Options, create, native_group
 from ._private import step_aside
 
 
-def install(native_group: Callable[[Any, Any], Any]) -> None:
-    """Applies all patches. native_group returns serry's backend of a process group, or None."""
+def register() -> None:
+    """Makes torch.distributed know the backend ``serry``, for cpu and cuda, and the scheme ``serry://``. ``import serry`` does it;
+    from torch 2.14 on torch calls it itself where the name is used."""
+    _install()
+    _rendezvous.register()
+
+
+def _create_for_program(about: Any, options: Any = None) -> Any:
+    """Is create for the groups of init_process_group and new_group, whose options are the program's own."""
+    if isinstance(options, Options) and options.on_failure is not None:
+        _losses.chosen(options.on_failure)
+    return create(about, options)
+
+
+@functools.cache
+def _install() -> None:
+    dist.Backend.register_backend("serry", _create_for_program, extended_api=True, devices=["cpu", "cuda"])
 
     def backend_of(group: Any) -> Any:
         loaded = _native.load.cache_info().currsize > 0
@@ -35,23 +49,14 @@ def install(native_group: Callable[[Any, Any], Any]) -> None:
 
     _allow_monitored_barrier(is_ours)
     _skip_objects_of_lost_ranks(is_ours)
-    for name, patch in (
-        ("torch.distributed.device_mesh", functools.partial(_meshes.watch_meshes, backend_of)),
-        ("torch.distributed.tensor._api", functools.partial(_meshes.watch_tensors, backend_of)),
-        ("torch.distributed.checkpoint.utils", functools.partial(_checkpoint.allow_lost_ranks, backend_of)),
-        ("accelerate.state", _allow_in_accelerate),
-        ("transformers.training_args", _allow_in_trainer),
-        ("transformers.distributed.expert_parallel", _register_ep_implementation),
-    ):
-        when_imported(name, patch)
-
-
-def when_imported(name: str, patch: Callable[[ModuleType], None]) -> None:
-    """Calls patch with a module now, or else when the program imports it."""
-    if name in sys.modules:
-        patch(sys.modules[name])
-    else:
-        sys.meta_path.insert(0, _AfterImport(name, patch))
+    when_imported({
+        "torch.distributed.device_mesh": functools.partial(_meshes.watch_meshes, backend_of),
+        "torch.distributed.tensor._api": functools.partial(_meshes.watch_tensors, backend_of),
+        "torch.distributed.checkpoint.utils": functools.partial(_checkpoint.allow_lost_ranks, backend_of),
+        "accelerate.state": _allow_in_accelerate,
+        "transformers.training_args": _allow_in_trainer,
+        "transformers.distributed.expert_parallel": _register_ep_implementation,
+    })
 
 
 def _allow_monitored_barrier(is_ours: Callable[[Any], bool]) -> None:
@@ -145,29 +150,3 @@ def _signature(function: object, *names: str) -> inspect.Signature | None:
         return None
     signature = inspect.signature(function)
     return signature if signature.parameters.keys() >= set(names) else None
-
-
-class _AfterImport:
-    """An import hook that calls a function with a module once the module has been executed. It imports nothing itself."""
-
-    def __init__(self, name: str, call: Callable[[ModuleType], None]) -> None:
-        self._name, self._call, self._searching = name, call, False
-
-    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> importlib.machinery.ModuleSpec | None:
-        if name != self._name or self._searching:
-            return None
-        self._searching = True
-        try:
-            spec = importlib.util.find_spec(name)
-        finally:
-            self._searching = False
-        if spec is None or not isinstance(spec.loader, importlib.machinery.SourceFileLoader):  # other loaders serve several modules
-            return None
-        execute = spec.loader.exec_module
-
-        def exec_module(module: ModuleType) -> None:
-            execute(module)
-            self._call(module)
-
-        spec.loader.exec_module = exec_module  # type: ignore[method-assign]
-        return spec

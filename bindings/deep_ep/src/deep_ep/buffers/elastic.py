@@ -2,44 +2,15 @@
 
 from __future__ import annotations
 
-import functools
-from dataclasses import dataclass
 from typing import Any
 
 import serry.ep
 import torch
 from serry import _graphs
 from serry.ep import _abi, _checks, _kernels, _tables, _worst_case
+from serry.ep._elastic import Elastic
+from serry.ep._elastic import EPHandle as EPHandle
 from serry.ep._kernels import EventHandle, EventOverlap
-
-
-@dataclass(eq=False)
-class EPHandle:
-    """The routing of a dispatch.
-
-    recv_src_metadata has a row for each received token. Column 0 is source rank * num_max_tokens_per_rank + token. With do_expand,
-    column 2 + k is the received row of its k-th choice. The rest is -1.
-    """
-
-    do_expand: bool
-    num_experts: int
-    expert_alignment: int
-    num_max_tokens_per_rank: int
-    num_sms: int
-    topk_idx: torch.Tensor
-    num_recv_tokens: int
-    num_expanded_tokens: int
-    num_recv_tokens_per_expert_list: list[int]
-    psum_num_recv_tokens_per_scaleup_rank: torch.Tensor
-    psum_num_recv_tokens_per_expert: torch.Tensor
-    num_unaligned_recv_tokens_per_expert: torch.Tensor
-    recv_src_metadata: torch.Tensor
-    dst_buffer_slot_idx: torch.Tensor
-    """Empty: rows have no slots in a buffer."""
-    native: serry.ep.Handle
-    recv_topk_idx: torch.Tensor | None
-    token_metadata_at_forward: None = None
-    channel_linked_list: None = None
 
 
 def get_physical_domain_size(group: Any) -> tuple[int, int]:
@@ -58,7 +29,7 @@ class _Steps(serry.ep.Buffer):
     _lends = False
 
 
-class ElasticBuffer:
+class ElasticBuffer(Elastic):
     """Dispatch and combine with one row for each token and rank, or for each token and expert.
 
     num_bytes, if it is given, reserves GPU memory. The other arguments that size memory, tune kernels or choose streams have no effect.
@@ -86,14 +57,12 @@ class ElasticBuffer:
     ) -> None:
         self._buffer = _Steps(group, num_bytes or 0, explicitly_destroy=explicitly_destroy)
         self._buffer.set_timeout(num_gpu_timeout_secs if num_gpu_timeout_secs > 0 else None)
-        self.group, self.rank_idx, self.num_ranks = group, self._buffer.rank, self._buffer.group_size
-        self.num_bytes = num_bytes or self.get_buffer_size_hint(group, num_max_tokens_per_rank, hidden, num_topk, use_fp8_dispatch)
-        self.num_max_tokens_per_rank, self.num_allocated_qps = num_max_tokens_per_rank, num_allocated_qps
+        super().__init__(group, self._buffer.rank, self._buffer.group_size, num_bytes, num_max_tokens_per_rank, hidden, use_fp8_dispatch)
+        self.num_allocated_qps = num_allocated_qps
         self.deterministic, self.explicitly_destroy = deterministic, explicitly_destroy
         self.allow_hybrid_mode, self.allow_multiple_reduction = allow_hybrid_mode, allow_multiple_reduction
         self.prefer_overlap_with_compute = prefer_overlap_with_compute
-        self.num_scaleout_ranks, self.num_scaleup_ranks = self.num_rdma_ranks, self.num_nvlink_ranks = 1, self.num_ranks
-        self.scaleout_rank_idx, self.scaleup_rank_idx = 0, self.rank_idx
+        self.num_rdma_ranks, self.num_nvlink_ranks = 1, self.num_ranks
 
     def destroy(self) -> None:
         """Returns the memory."""
@@ -133,86 +102,34 @@ class ElasticBuffer:
         buffer, stats = self._buffer, cumulative_local_expert_recv_stats
         _kernels.wait_for(previous_event)
         _kernels.wait_for(previous_event_before_epilogue)
+        limit, expand = num_max_tokens_per_rank or self.num_max_tokens_per_rank, bool(do_expand)
         if _graphs.capturing(x):
             if handle is not None or do_cpu_sync or stats is not None:
                 raise RuntimeError(_graphs.NOT_A_BREAK)
-            limit, align = num_max_tokens_per_rank or self.num_max_tokens_per_rank, expert_alignment or 1
             experts = buffer._experts(num_experts)
-            received, local_ids, weights, cell = self._capture(x, topk_idx, topk_weights, experts, limit, align, bool(do_expand))
-            if use_tma_aligned_col_major_sf and isinstance(received, tuple) and received[1].dim() == 2:
-                received = received[0], _column_major(received[1])
-            return received, local_ids, weights, cell, EventOverlap()
+            local = len(buffer.local_experts(experts))
+            received, *rest = self._capture(x, topk_idx, topk_weights, experts, local, limit, expert_alignment or 1, expand)
+            return _laid_out(received, use_tma_aligned_col_major_sf), *rest
         try:
             if handle is None:
                 ids, experts = _checks.topk_idx(topk_idx, "tokens"), buffer._experts(num_experts)
-                limit = _checks.token_limit(num_max_tokens_per_rank or self.num_max_tokens_per_rank, len(ids), self.num_ranks)
+                limit = _checks.token_limit(limit, len(ids), self.num_ranks)
             else:
                 _check_reuse(handle, do_expand, num_experts, expert_alignment, num_max_tokens_per_rank)
-                ids, experts, limit = handle.topk_idx, handle.num_experts, handle.num_max_tokens_per_rank
+                ids, experts = handle.topk_idx, handle.num_experts
             if stats is not None:
                 _checks.target("cumulative_local_expert_recv_stats", stats, _checks.IDS, len(buffer.local_experts(experts)), on=ids.device)
         except ValueError as error:
             buffer._refuse(error)
-        align = 1 if expert_alignment is None else expert_alignment
-        earlier, expand = None if handle is None else handle.native, bool(do_expand)
-        received, local_ids, weights, counts, native, _ = buffer.dispatch(
-            x, earlier, topk_idx=topk_idx, topk_weights=topk_weights, expert_alignment=align, num_experts=experts, do_expand=expand
-        )
         if handle is None:
-            assert counts is not None and topk_idx is not None
-            handle = self._describe(native, native.topk_idx if do_handle_copy else topk_idx, local_ids, counts, experts, align, limit)
+            align = 1 if expert_alignment is None else expert_alignment
+            received, weights, handle = self._dispatch(buffer, x, topk_idx, topk_weights, experts, limit, align, expand, do_handle_copy)
+        else:
+            received, _, weights, *_ = buffer.dispatch(x, handle.native, topk_idx=topk_idx, topk_weights=topk_weights)
         if stats is not None:
             stats.add_(handle.num_unaligned_recv_tokens_per_expert)
-        if use_tma_aligned_col_major_sf and isinstance(received, tuple) and received[1].dim() == 2:
-            received = received[0], _column_major(received[1])
         local_ids = None if handle.recv_topk_idx is None else handle.recv_topk_idx.clone()
-        return received, local_ids, weights, handle, _kernels.event_after(ids)
-
-    def _capture(self, x: Any, topk_idx: Any, topk_weights: Any, experts: int, limit: int, align: int, expand: bool) -> Any:
-        facts: dict[str, Any] = {"num_experts": experts, "num_max_tokens_per_rank": limit, "expert_alignment": align, "do_expand": expand}
-        local, top_k = len(self._buffer.local_experts(experts)), _checks.topk_idx(topk_idx, "tokens").shape[1]
-        tables = {"psum_num_recv_tokens_per_scaleup_rank": self.num_ranks, "psum_num_recv_tokens_per_expert": local}
-        tables["num_unaligned_recv_tokens_per_expert"] = local
-        worst = _worst_case.most_rows(self.num_ranks, limit, top_k, local, align, expand)
-        return _worst_case.dispatch(functools.partial(self.dispatch, **facts), x, topk_idx, topk_weights, worst, expand, tables, **facts)
-
-    def _describe(
-        self,
-        native: serry.ep.Handle,
-        topk_idx: torch.Tensor,
-        local_ids: torch.Tensor | None,
-        counts: list[int],
-        experts: int,
-        align: int,
-        limit: int,
-    ) -> EPHandle:
-        expanded, on = local_ids is None, topk_idx.device
-        metadata = _tables.source_metadata(native._describe(native._step), limit, topk_idx.shape[1], expanded)
-        per_rank, per_expert, unaligned, metadata = _abi.upload(
-            on,
-            _tables.rank_prefix(metadata[:, 0] // limit, self.num_ranks),
-            _tables.expert_prefix(native._counts, align, expanded),
-            torch.tensor(native._counts, dtype=torch.int32, device="cpu"),
-            metadata,
-        )
-        return EPHandle(
-            do_expand=expanded,
-            num_experts=experts,
-            expert_alignment=align,
-            num_max_tokens_per_rank=limit,
-            num_sms=0,
-            topk_idx=topk_idx,
-            num_recv_tokens=len(metadata),
-            num_expanded_tokens=sum(counts),
-            num_recv_tokens_per_expert_list=counts,
-            psum_num_recv_tokens_per_scaleup_rank=per_rank,
-            psum_num_recv_tokens_per_expert=per_expert,
-            num_unaligned_recv_tokens_per_expert=unaligned,
-            recv_src_metadata=metadata,
-            dst_buffer_slot_idx=torch.empty(0, dtype=torch.int32, device=on),
-            native=native,
-            recv_topk_idx=local_ids,
-        )
+        return _laid_out(received, use_tma_aligned_col_major_sf), local_ids, weights, handle, _kernels.event_after(ids)
 
     def combine(
         self,
@@ -247,21 +164,9 @@ class ElasticBuffer:
         """Returns the current stream, which the steps follow."""
         return self._buffer.get_comm_stream()
 
-    def get_physical_domain_size(self) -> tuple[int, int]:
-        """Returns (1, ranks)."""
-        return 1, self.num_ranks
-
-    get_logical_domain_size = get_physical_domain_size
-
-    def get_theoretical_num_sms(self, num_experts: int, num_topk: int, *args: Any, **kwargs: Any) -> int:
-        """Returns 0: no kernel stays on the GPU."""
-        return 0
-
     def get_theoretical_num_qps(self, num_sms: int) -> int:
         """Returns 0: the caller does not choose the number of queue pairs."""
         return 0
-
-    get_buffer_size_hint = staticmethod(_kernels.buffer_size_hint)
 
 
 def _check_reuse(handle: Any, do_expand: bool, num_experts: Any, expert_alignment: Any, limit: Any) -> None:
@@ -274,10 +179,13 @@ def _check_reuse(handle: Any, do_expand: bool, num_experts: Any, expert_alignmen
             raise ValueError(f"{name} is {value}, but handle was made with {getattr(handle, name)}")
 
 
-def _column_major(scales: torch.Tensor) -> torch.Tensor:
-    """Returns a copy whose columns are contiguous, and start at multiples of 16 bytes."""
-    rows, step = len(scales), max(1, 16 // scales.dtype.itemsize)
-    return scales.new_empty((scales.shape[1], -(-rows // step) * step)).t()[:rows].copy_(scales)
+def _laid_out(received: Any, column_major: bool) -> Any:
+    """With column_major, it copies the scales so that their columns are contiguous, and start at multiples of 16 bytes."""
+    if not (column_major and isinstance(received, tuple) and received[1].dim() == 2):
+        return received
+    rows, scales = received
+    step = max(1, 16 // scales.dtype.itemsize)
+    return rows, scales.new_empty((scales.shape[1], -(-len(scales) // step) * step)).t()[: len(scales)].copy_(scales)
 
 
 def _reduced_on_this_rank(x: Any, handle: EPHandle) -> Any:
@@ -288,7 +196,7 @@ def _reduced_on_this_rank(x: Any, handle: EPHandle) -> Any:
         return x  # to be refused on all ranks
     # The indexes are made on the host, because each search on a GPU would wait for its stream.
     origins, top_k = handle.native._describe(handle.native._step), handle.topk_idx.shape[1]
-    slots = _tables.source_metadata(origins, handle.num_max_tokens_per_rank, top_k, expanded=True)[:, 2:].long()
+    slots = _tables.source_metadata(origins, handle.num_max_tokens_per_rank, top_k, expanded=True)[1][:, 2:].long()
     last = slots[:, 0]
     indexes: list[torch.Tensor] = []
     for column in slots.unbind(1):

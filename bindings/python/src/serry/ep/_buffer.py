@@ -11,17 +11,18 @@ import torch
 
 from .. import _graphs
 from .._compiler import not_compiled
-from . import _abi, _autograd, _checks, _hooks, _lane_steps, _padded, _replay, _rows, _worst_case
+from . import _abi, _autograd, _checks, _eager, _lane_steps, _low_latency, _padded, _replay, _rows, _worst_case
 from ._abi import pointer
 from ._base import BufferBase
-from ._channel import Shape, State
-from ._errors import Rerun, StepFailed, is_interrupt, reason
-from ._handle import Handle, before_combine, owned
+from ._channel import Shape
+from ._errors import Rerun, is_interrupt, reason
+from ._handle import Handle, before_combine, owned, start
 from ._kernels import Config, EventOverlap, event_after, wait_for
+from ._lanes import Unsupported
+from ._padded import Hook
 
 Tokens: TypeAlias = torch.Tensor | tuple[torch.Tensor, torch.Tensor]
 """Rows, or rows of a one-byte type with their scales."""
-Hook = Callable[[], None]
 
 
 class Buffer(BufferBase):
@@ -130,8 +131,8 @@ class Buffer(BufferBase):
             experts = self._experts(num_experts if num_experts or num_tokens_per_expert is None else len(num_tokens_per_expert))
             options = {"num_experts": experts, "expert_alignment": expert_alignment, "do_expand": do_expand}
             run = functools.partial(self._replay_without_blocks, layer=layer, **options)
-            received, local_ids, row_weights, cell = _worst_case.dispatch(run, x, topk_idx, topk_weights, num_worst_tokens, do_expand)
-            return received, local_ids, row_weights, [], cell, EventOverlap()
+            received, ids, weights, cell, event = _worst_case.dispatch(run, x, topk_idx, topk_weights, num_worst_tokens, do_expand)
+            return received, ids, weights, [], cell, event
         if handle is not None:
             return self._dispatch_again(x, handle, topk_idx, topk_weights, layer)
         try:
@@ -158,7 +159,7 @@ class Buffer(BufferBase):
             self._channel.layer(shape)
         except ValueError as error:
             self._refuse(error)
-        handle = self._start(shape, ids, number, **{"extra": pointer(announced)} | _rows.pointers(shape, rows, scales, weights))
+        handle = start(self._channel, shape, ids, number, **{"extra": pointer(announced)} | _rows.pointers(shape, rows, scales, weights))
         got = handle._receive()
         if 0 < worst < got.rows:
             self._channel.retire(before=handle._step)
@@ -192,15 +193,6 @@ class Buffer(BufferBase):
         return torch.where(
             wanted, (torch.arange(self.group_size, device=rows.device) * experts + self.group_size - 1) // self.group_size, -1
         )
-
-    def _start(self, shape: Shape, ids: torch.Tensor, layer: int, **pointers: Any) -> Handle:
-        if shape.layout == _abi.PADDED:  # its handle keeps the ids on the host, so that it holds no GPU memory for them
-            ids = self._channel.fetch(ids)
-        elif not ids.is_cpu:  # the library fetches them in a wait that it needs anyway, which also covers this copy for the handle
-            _checks.not_capturing(ids)
-            ids = ids.clone()
-        batch = _abi.Batch(tokens=ids.shape[0], experts64=pointer(ids), layer=layer, **pointers)
-        return Handle(self._channel, self._channel.start(shape, batch), ids, layer)
 
     def _dispatch_again(
         self, x: Tokens, handle: Handle, topk_idx: Any, topk_weights: Any, layer: Any
@@ -316,67 +308,36 @@ class Buffer(BufferBase):
             no memory, unless x requires a gradient: then it is zero.
         """
         options = _padded.Options(use_fp8, round_scale, use_ue8m0, cumulative_local_expert_recv_stats, dispatch_wait_recv_cost_stats, layer)
-        captured, limit = _graphs.capturing(x), num_max_dispatch_tokens_per_rank
+        limit, column_major = num_max_dispatch_tokens_per_rank, self._column_major_scales
 
-        def checked() -> tuple[_padded.Request, _lane_steps.Watch]:
-            return self._lane_request(self._experts(num_experts), x, topk_idx, limit, rows_per_expert, options), _lane_steps.Watch()
+        def checked() -> tuple[_padded.Request, Shape]:
+            return self._request(x, topk_idx, limit, num_experts, rows_per_expert, options)
 
-        lanes = self._lanes_for(x)
-        if lanes and (results := _lane_steps.dispatch(lanes, checked, self._column_major_scales, return_recv_hook)):
-            return results
-        try:
-            experts = self._experts(num_experts)
-            local = len(self._local.get(experts) or self.local_experts(experts))
-            request = _padded.Request(x, topk_idx, limit, local, self.group_size, rows_per_expert, options, self._only_on)
-            shape = request.shape(experts, self._renormalise)
-            self._channel.layer(shape)
-        except ValueError as error:
-            if captured:
-                raise
-            if not return_recv_hook:
-                self._refuse(error)
-            return _hooks.refused_dispatch(self._channel, error, use_fp8)
-        if captured:
+        def in_kernels() -> tuple[_padded.Request, _lane_steps.Watch]:
+            local, rest = divmod(self._experts(num_experts), self.group_size)
+            if rest:
+                raise Unsupported("num_experts is no multiple of the number of ranks")
+            return _padded.Request(x, topk_idx, limit, local, self.group_size, rows_per_expert, options, self._only_on), _lane_steps.Watch()
+
+        def in_graph() -> tuple[_padded.Request, Shape, Any]:
+            request, shape = checked()
             if self._channel.derive:  # a replay would not repeat Repair.select
                 raise RuntimeError(_graphs.NOT_A_BREAK)
-            replay = functools.partial(self._replay_dispatch, experts)
-            return _replay.capture_dispatch(request, shape, self._column_major_scales, replay, return_recv_hook)
-        received, counts, handle = self._start_padded(request, shape)
-        if not return_recv_hook:
-            handle._step.complete()
-        if request.differentiable:
-            received = _autograd.dispatched(handle, request.rows, None, cast(torch.Tensor, received), None)[0]
-        return received, counts, handle, event_after(counts), handle._step.arrive if return_recv_hook else None
+            return request, shape, functools.partial(self._replay_dispatch, shape.experts)
 
-    def _start_padded(self, request: _padded.Request, shape: Shape) -> tuple[Tokens, torch.Tensor, Handle]:
-        """Starts a low-latency dispatch. Its rows and counts are valid when the handle's step is complete."""
-        local, ue8m0, column_major = request.local, request.options.use_ue8m0, self._column_major_scales
-        to = None if request.rows.is_cpu else _padded.Destination(request, column_major and not ue8m0)
-        handle = self._start(shape, request.ids, request.layer, x=pointer(request.rows), into=to and to.into)
-        step, handle._rows = handle._step, (local, request.block)
-        if to is None:
-            step.reserve()
-            (in_place, scales), counts = _rows.received(handle, zero_padding=False), torch.empty(local, dtype=torch.int32, device="cpu")
-        else:
-            step.destination, in_place, scales, counts = to, to.rows, to.scales, to.counts
-        received = torch.zeros_like(in_place) if request.differentiable else in_place
-        laid_out = scales
-        if scales is not None and (ue8m0 or column_major and to is None):
-            laid_out = _padded.empty_scales(scales, ue8m0, column_major)
+        def eagerly() -> _padded.Dispatched:
+            return _eager.dispatch(self._channel, checked, column_major, return_recv_hook, use_fp8)
 
-        def receive() -> None:
-            on_host = handle._receive().counts
-            if to is None:
-                _abi.copy(counts, on_host)
-            if request.stats is not None:
-                request.stats.add_(counts)
-            if laid_out is not None and scales is not None and laid_out is not scales:
-                _padded.copy_scales(laid_out, scales, max(_abi.integers(on_host, local), default=0))
-            for i, n in enumerate(_abi.integers(on_host, local) if request.differentiable else ()):
-                received.data[i, :n] = in_place[i, :n]
+        return _low_latency.dispatch(x, return_recv_hook, self._lanes_for(x), in_kernels, in_graph, eagerly, column_major)
 
-        step.pending = receive
-        return _rows.pair(received, laid_out), counts, handle
+    def _request(self, x: Any, ids: Any, limit: Any, experts: Any, block: Any, options: _padded.Options) -> tuple[_padded.Request, Shape]:
+        """Checks the arguments of a low-latency dispatch on the host's path."""
+        experts = self._experts(experts)
+        local = len(self._local.get(experts) or self.local_experts(experts))
+        request = _padded.Request(x, ids, limit, local, self.group_size, block, options, self._only_on)
+        shape = request.shape(experts, self._renormalise)
+        self._channel.layer(shape)
+        return request, shape
 
     def _replay_dispatch(self, experts: int, dispatch: _replay.Dispatch) -> None:
         self._readmit()
@@ -423,94 +384,8 @@ class Buffer(BufferBase):
         Returns:
             [tokens, hidden], an event, and the hook or None.
         """
-        stats = combine_wait_recv_cost_stats
-        if self._lanes and _lane_steps.takes_combine(self._lanes, handle):
-            return _lane_steps.combine(self._lanes, x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out, stats)
-        if _graphs.capturing(x):
-            return _replay.capture_combine(x, topk_idx, topk_weights, handle, None, return_recv_hook, zero_copy, out, stats)
-        try:
-            rows = self._results(x, topk_weights, handle, zero_copy, out, stats)
-            out = self._combine_chosen(handle, rows, topk_idx, topk_weights, out)
-        except StepFailed as error:
-            if not return_recv_hook:
-                raise
-            return _hooks.failed_combine(error)
-        if not return_recv_hook:
-            handle._step.complete()
-        return out, event_after(out), handle._step.complete if return_recv_hook else None
-
-    def _results(self, x: Any, weights: Any, handle: Handle, zero_copy: bool, out: Any, stats: Any) -> torch.Tensor:
-        """Checks the arguments of low_latency_combine, except for its choices, and returns its rows."""
-        step = before_combine(self._channel, handle, padded=True)._step
-        shape, on = step.shape, step.shape.device
-        try:
-            rows = _checks.results("x", x, handle._rows, on)
-            if zero_copy:
-                _checks.tensor("with zero_copy, x", rows, (shape.dtype,), *handle._rows, shape.hidden)
-            if out is not None:
-                _checks.target("out", out, (rows.dtype,), step.tokens, rows.shape[-1], on=on)
-            if stats is not None:
-                raise ValueError("combine_wait_recv_cost_stats is not supported")
-            if zero_copy and _autograd.wanted(rows, weights if isinstance(weights, torch.Tensor) else None, handle._link):
-                raise ValueError("zero_copy has no gradient, but an input of this step has requires_grad: pass zero_copy=False")
-            if zero_copy and (step.state != State.RECEIVED or not step.has_results):
-                raise ValueError("zero_copy needs a call of get_next_low_latency_combine_buffer for this handle")
-        except ValueError as error:
-            step.refuse(error)
-        if not zero_copy:
-            return rows
-        step.lends = True
-        return step.results(rows.shape)
-
-    def _combine_chosen(self, handle: Handle, rows: torch.Tensor, topk_idx: Any, topk_weights: Any, out: Any) -> torch.Tensor:
-        """Starts a combine of the experts that topk_idx names. They are usually those of the dispatch."""
-        step, on = handle._step, handle._step.shape.device
-        try:
-            ids = _checks.topk_idx(topk_idx, step.tokens, on)
-            weights = _checks.weights(topk_weights, *ids.shape, on=on)
-        except ValueError as error:
-            step.refuse(error)
-        if ids.shape[1] == step.shape.top_k:
-            # To compare ids on a GPU here would wait for the stream. The library does it in a wait that it needs anyway.
-            deferred = step.on_gpu and step.state == State.RECEIVED
-            if deferred and (sums := self._combine_weighted(handle, rows, weights, out, ids=ids)) is not None:
-                return sums
-            if not deferred and _abi.contents(ids) == handle._ids:
-                return cast(torch.Tensor, self._combine_weighted(handle, rows, weights, out))
-        try:
-            weights, skip = _checks.chosen_again(ids, weights, handle._sent_ids())
-        except ValueError as error:
-            step.refuse(error)
-        return cast(torch.Tensor, self._combine_weighted(handle, rows, weights, out, skip))
-
-    def _combine_weighted(
-        self,
-        handle: Handle,
-        rows: torch.Tensor,
-        weights: torch.Tensor,
-        out: torch.Tensor | None,
-        skip: torch.Tensor | None = None,
-        ids: torch.Tensor | None = None,
-        wait: bool = False,
-    ) -> torch.Tensor | None:
-        """Starts a combine. The result is valid when the handle's step is complete. It is None if ids are not those of the dispatch."""
-        step = handle._combining_step()
-        sums = self._channel.sums.empty(step.tokens, rows.shape[-1], rows.dtype, step.shape.device) if out is None else out
-        differentiated, may_be = _autograd.wanted(rows, weights, handle._link), torch.is_grad_enabled()
-        early = sums if out is None else None  # a failed step must not change out
-        if not step.combine(rows, weights, skip, ids=ids, sums=early, differentiated=differentiated):
-            return None
-
-        def finish() -> None:
-            handle._outcome = outcome = step.result(sums)
-            if may_be and not differentiated and outcome.differentiated:  # other ranks will need this one in their backward pass
-                with torch.enable_grad():
-                    sums.copy_(_autograd.weighted(handle, rows.detach().requires_grad_(), weights, sums))
-
-        step.pending = finish
-        if wait:
-            step.complete()
-        return _autograd.weighted(handle, rows, weights, sums) if differentiated else sums
+        results = _padded.Results(x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out, combine_wait_recv_cost_stats)
+        return _low_latency.combine(results, self._lanes, functools.partial(_eager.combine, self._channel))
 
     def low_latency_query_mask_buffer(self, mask_status: torch.Tensor) -> None:
         """Writes 1 for each rank that :meth:`active_ranks` lacks, and 0 for the others, into int32 [ranks]."""
@@ -561,7 +436,7 @@ class Buffer(BufferBase):
             self._refuse(error)
         while True:
             with contextlib.suppress(Rerun):
-                return self._run_once(self._start(shape, ids, number, x=pointer(rows)), rows, weights, experts)
+                return self._run_once(start(self._channel, shape, ids, number, x=pointer(rows)), rows, weights, experts)
 
     def _run_once(
         self, handle: Handle, rows: torch.Tensor, weights: torch.Tensor | None, experts: Callable[[torch.Tensor, list[int]], torch.Tensor]
@@ -586,7 +461,7 @@ class Buffer(BufferBase):
         except ValueError as error:
             step.refuse(error)
         if weights is not None:
-            return cast(torch.Tensor, self._combine_weighted(handle, results, weights, None, wait=True)), handle
+            return cast(torch.Tensor, _eager.combine_weighted(handle, results, weights, None, wait=True)), handle
         choices = step.tokens, step.shape.top_k
         out = results.new_empty((*choices, results.shape[-1]))
         step.combine(results, results.new_ones(choices, dtype=torch.float32), sums=out, unsummed=True)

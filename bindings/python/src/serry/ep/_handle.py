@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 
 from ..errors import Code, Failure, RankLost, ranks_of
-from . import _abi, _tables
+from . import _abi, _checks, _tables
 from ._abi import Owned, pointer
 from ._channel import Channel, Shape, State, Step
 from ._errors import Reason, Rerun, StepFailed, reason
-from ._outcome import Outcome
+from ._outcome import Outcome, Reports
 
 _STALE = "handle is stale: its step is over, and a later dispatch is waiting for its combine"
 
 
-class Handle:
+class Handle(Reports):
     """What a dispatch returns for its combine, and for dispatches with the same routing.
 
     It stays valid until the active ranks or the placement change, but "drop" and "renormalise" tolerate lost ranks: their rows become
@@ -44,7 +44,6 @@ class Handle:
         self._fields: tuple[Any, ...] | None = None
         self._origins: torch.Tensor | None = None  # [3, rows]; copied on demand, because that would slow a padded step down
         self._local_choices: torch.Tensor | None = None  # bool [rows, top_k], if there is one row for each token
-        self._outcome: Outcome | None = None
         self._link: torch.Tensor | None = None  # ties the backward pass of the dispatch to that of the combine
 
     def _without_link(self) -> Handle:
@@ -98,13 +97,15 @@ class Handle:
         shape, (local, block) = self._step.shape, self._rows or (0, 0)
         src_info = torch.empty((local, block), dtype=torch.int32, device=shape.device)
         layout_range = torch.zeros((local, self._channel.backend.ranks), dtype=torch.int64, device=shape.device)
-        self._when_arrived(lambda: self._fill(src_info, layout_range))
+        self._when_arrived(lambda: self._fill(src_info, layout_range, range(layout_range.shape[1])))
         return src_info, layout_range, shape.max_tokens, shape.hidden, shape.experts
 
-    def _fill(self, src_info: torch.Tensor, layout_range: torch.Tensor) -> None:
-        origins = self._describe(self._step)
+    def _fill(self, src_info: torch.Tensor, layout_range: torch.Tensor, members: Sequence[int]) -> None:
+        """members has the column of layout_range for each rank of the step."""
+        origins, ranges = self._describe(self._step), torch.zeros(layout_range.shape, dtype=torch.int64, device="cpu")
+        ranges[:, list(members)] = _tables.layout_range(origins, len(ranges), len(members))
         src_info.copy_(origins[1].view(src_info.shape))
-        layout_range.copy_(_tables.layout_range(origins, *layout_range.shape))
+        layout_range.copy_(ranges)
 
     @property
     def _choice(self) -> torch.Tensor | None:
@@ -123,26 +124,6 @@ class Handle:
             for target, address in zip(self._origins, (rows.source, rows.token, rows.choice), strict=True):
                 _abi.copy(target, address)
         return self._origins
-
-    @property
-    def missing_experts(self) -> torch.Tensor:
-        """int32 [tokens, top_k], after combine: the id of each expert that did not contribute to a token, and -1 elsewhere."""
-        return self._combined().missing_experts
-
-    @property
-    def lost_weight(self) -> torch.Tensor:
-        """float32 [tokens], after combine: the sum of the weights of a token's missing experts."""
-        return self._combined().lost_weight
-
-    @property
-    def active_ranks(self) -> tuple[int, ...]:
-        """After combine: the ranks whose experts contributed. Equal on all survivors."""
-        return ranks_of(_abi.mask(self._combined().result.active))
-
-    def _combined(self) -> Outcome:
-        if self._outcome is None:
-            raise RuntimeError("serry.ep: the step has no result yet: call combine, and its hook if it has one")
-        return self._outcome
 
     def _receive(self) -> _abi.Rows:
         """Waits for the rows of the first dispatch, and notes where they came from."""
@@ -233,6 +214,17 @@ class Handle:
         if step.state != State.RECEIVED:
             self._step = self._restart(step.shape._replace(fp8=0, extra_bytes=0, combine_only=True, quantised=None))
         return self._step
+
+
+def start(channel: Channel, shape: Shape, ids: torch.Tensor, layer: int, **pointers: Any) -> Handle:
+    """Starts a dispatch. pointers are the other fields of serry_ep_batch."""
+    if shape.layout == _abi.PADDED:  # its handle keeps the ids on the host, so that it holds no GPU memory for them
+        ids = channel.fetch(ids)
+    elif not ids.is_cpu:  # the library fetches them in a wait that it needs anyway, which also covers this copy for the handle
+        _checks.not_capturing(ids)
+        ids = ids.clone()
+    batch = _abi.Batch(tokens=ids.shape[0], experts64=pointer(ids), layer=layer, **pointers)
+    return Handle(channel, channel.start(shape, batch), ids, layer)
 
 
 def owned(channel: Channel, handle: Any, padded: bool) -> Handle:

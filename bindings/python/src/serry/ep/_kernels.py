@@ -93,19 +93,6 @@ class Config:
     get_rdma_buffer_size_hint = get_nvl_buffer_size_hint
 
 
-def buffer_size_hint(
-    group: Any,
-    num_max_tokens_per_rank: int,
-    hidden: int,
-    num_topk: int = 0,
-    use_fp8_dispatch: bool = False,
-    allow_hybrid_mode: bool = True,
-    allow_multiple_reduction: bool = True,
-) -> int:
-    """Returns the most bytes of received rows and results in a step without do_expand."""
-    return int(group.size()) * num_max_tokens_per_rank * hidden * (3 if use_fp8_dispatch else 4)
-
-
 class KernelSettings:
     """The methods of a buffer that choose streams, tune kernels and size memory."""
 

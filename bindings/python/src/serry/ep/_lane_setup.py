@@ -9,9 +9,9 @@ import torch
 from torch.distributed import DistBackendError
 
 from .. import _graphs
-from . import _abi, _lane_steps, _lanes, _padded
+from . import _abi, _lane_steps, _lanes
 from ._channel import Channel, Shape
-from ._lanes import Lanes, Link, Unsupported
+from ._lanes import Lanes, Link
 
 
 class LaneSetup:
@@ -167,8 +167,3 @@ class LaneSetup:
 
     def _bequeath(self) -> None:
         raise NotImplementedError
-
-    def _lane_request(self, experts: int, x: Any, ids: Any, limit: Any, block: Any, options: _padded.Options) -> _padded.Request:
-        if experts % self.group_size:
-            raise Unsupported("num_experts is no multiple of the number of ranks")
-        return _padded.Request(x, ids, limit, experts // self.group_size, self.group_size, block, options, self._only_on)

@@ -14,10 +14,9 @@ import torch
 from .. import _graphs
 from ..errors import ranks_of
 from . import _abi, _autograd, _checks, _lanes, _padded, _rows
-from ._kernels import EventOverlap, event_after
+from ._kernels import event_after
 from ._lanes import Call, Lanes, Unsupported
-
-Hook = Callable[[], None]
+from ._padded import Combined, Dispatched, Hook
 
 #: The hidden size, top-k, largest number of tokens and local experts of the empty step that announces the host's path.
 _ANNOUNCEMENT = 8, 32, 1, 1
@@ -199,7 +198,7 @@ def _announce(lanes: Lanes, lane: int, watch: Watch) -> None:
     with contextlib.suppress(Unsupported):  # lanes that are too small for this can run no step
         step = Step(lanes, lane, _arguments(lanes, request, watch), captured=False)
         rows, _, handle, _, _ = _start(step, request, watch, False, False, 2)
-        combine(lanes, rows, ids, weights, handle, False, False, None, checked=lambda: watch)
+        combine(lanes, _padded.Results(rows, ids, weights, handle, False, False, None), lambda: watch)
         lanes.drain()
         lanes.check()
 
@@ -216,7 +215,7 @@ def _fall_back(lanes: Lanes, watch: Watch, why: Unsupported) -> None:
 
 def dispatch(
     lanes: Lanes, checked: Callable[[], tuple[_padded.Request, Watch]], column_major: bool, with_hook: bool, fields: int = 5
-) -> tuple[Any, torch.Tensor, Any, EventOverlap, Hook | None] | None:
+) -> Dispatched | None:
     """Returns the results of low_latency_dispatch, or None if the step must take the host's path.
 
     checked raises ValueError or Unsupported. fields is the length of the handle.
@@ -238,9 +237,7 @@ def dispatch(
     return _start(Step(lanes, lane, a, _graphs.capturing(request.rows)), request, watch, column_major, with_hook, fields)
 
 
-def _start(
-    step: Step, request: _padded.Request, watch: Watch, column_major: bool, with_hook: bool, fields: int
-) -> tuple[Any, torch.Tensor, Any, EventOverlap, Hook | None]:
+def _start(step: Step, request: _padded.Request, watch: Watch, column_major: bool, with_hook: bool, fields: int) -> Dispatched:
     lanes, a = step.lanes, step.arguments
     lanes.check()
     lanes.active, a.column_major = watch.active, column_major
@@ -256,35 +253,16 @@ def _start(
     return _rows.pair(to.rows, scales), to.counts, handle, event_after(sources), hook
 
 
-def takes_combine(lanes: Lanes, handle: Any) -> bool:
-    """Reports whether a combine belongs on the lanes. One without a handle does if the other ranks' most likely do."""
-    of_host = any(hasattr(handle, name) for name in ("_step", "native", "captured"))
-    return isinstance(handle, LaneHandle) or not of_host and any(lanes.steps)
-
-
-def combine(
-    lanes: Lanes,
-    x: Any,
-    topk_idx: Any,
-    topk_weights: Any,
-    handle: Any,
-    with_hook: bool,
-    zero_copy: bool,
-    out: torch.Tensor | None,
-    combine_wait_recv_cost_stats: torch.Tensor | None = None,
-    checked: Callable[[], Watch] = Watch,
-) -> tuple[torch.Tensor, EventOverlap, Hook | None]:
+def combine(lanes: Lanes, results: _padded.Results, checked: Callable[[], Watch]) -> Combined:
     """Returns the results of low_latency_combine."""
+    x, topk_idx, topk_weights, handle, with_hook, zero_copy, out, _ = results
     with _failing_all_ranks(lanes):
         if not isinstance(handle, LaneHandle) or handle.step not in lanes.steps or handle.step.phase > Phase.COMBINE:
             raise ValueError("handle must come from a low-latency dispatch of this buffer, and can have only one combine")
         step, a, on, watch = handle.step, handle.step.arguments, lanes.device, checked()
         if _graphs.thread_is_capturing() != step.captured:
             raise ValueError("a dispatch and its combine must be captured together, or not at all")
-        if zero_copy and handle.zero_copy_rows is None:
-            raise ValueError("zero_copy needs a call of get_next_low_latency_combine_buffer for this handle")
-        if combine_wait_recv_cost_stats is not None:
-            raise ValueError("combine_wait_recv_cost_stats is not supported")
+        results.check_options(handle.zero_copy_rows is not None)
         if watch.active is not None and watch.active.device != on:
             raise ValueError(f"active_ranks must be on {on}, as in the dispatch")
         x = handle.zero_copy_rows if zero_copy else x

@@ -6,6 +6,7 @@ import array
 
 import torch
 
+from ..errors import ranks_of
 from . import _abi
 from ._abi import pointer
 
@@ -35,3 +36,31 @@ class Outcome:
     @property
     def lost_weight(self) -> torch.Tensor:
         return _abi.copy(torch.empty(self._shape[0], dtype=torch.float32, device="cpu"), self.lost.buffer_info()[0]).to(self._device)
+
+
+class Reports:
+    """The part of a handle that describes its combine. In a CUDA graph that is the last replay."""
+
+    __slots__ = ()
+    _outcome: Outcome | None = None
+    _NO_OUTCOME = "serry.ep: the step has no result yet: call combine, and its hook if it has one"
+
+    @property
+    def missing_experts(self) -> torch.Tensor:
+        """int32 [tokens, top_k], after combine: the id of each expert that did not contribute to a token, and -1 elsewhere."""
+        return self._combined().missing_experts
+
+    @property
+    def lost_weight(self) -> torch.Tensor:
+        """float32 [tokens], after combine: the sum of the weights of a token's missing experts."""
+        return self._combined().lost_weight
+
+    @property
+    def active_ranks(self) -> tuple[int, ...]:
+        """After combine: the ranks whose experts contributed. Equal on all survivors."""
+        return ranks_of(_abi.mask(self._combined().result.active))
+
+    def _combined(self) -> Outcome:
+        if self._outcome is None:
+            raise RuntimeError(self._NO_OUTCOME)
+        return self._outcome

@@ -1,17 +1,23 @@
-"""The arguments of a low-latency dispatch, and its results in the forms that DeepEP and Mooncake give them."""
+"""The arguments of a low-latency step, and its results in the forms that DeepEP and Mooncake give them."""
 
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple, Self
 
 import torch
 
-from . import _abi, _autograd, _checks, _tables
+from . import _abi, _autograd, _checks
 from ._abi import pointer
 from ._channel import Shape
 from ._handle import Handle
+from ._kernels import EventOverlap
+
+Hook = Callable[[], None]
+Dispatched = tuple[Any, torch.Tensor, Any, EventOverlap, Hook | None]
+"""The rows, their counts, the handle, the event and the hook."""
+Combined = tuple[torch.Tensor, EventOverlap, Hook | None]
 
 
 class Options(NamedTuple):
@@ -54,6 +60,26 @@ class Request:
         fp8 = 0 if not options.use_fp8 else _abi.FP8_ROUND_SCALES if options.round_scale else _abi.FP8
         sizes = experts, self.ids.shape[1], rows.shape[1], self.limit, self.block
         return Shape(_abi.PADDED, rows.dtype, *sizes, fp8=fp8, renormalise=renormalise, device=rows.device)
+
+
+class Results(NamedTuple):
+    """The arguments of low_latency_combine."""
+
+    x: Any
+    topk_idx: Any
+    topk_weights: Any
+    handle: Any
+    with_hook: bool
+    zero_copy: bool
+    out: torch.Tensor | None
+    combine_wait_recv_cost_stats: torch.Tensor | None = None
+
+    def check_options(self, has_memory: bool) -> None:
+        """Raises ValueError. has_memory tells whether the program has asked for the memory of a combine with zero_copy."""
+        if self.combine_wait_recv_cost_stats is not None:
+            raise ValueError("combine_wait_recv_cost_stats is not supported")
+        if self.zero_copy and not has_memory:
+            raise ValueError("zero_copy needs a call of get_next_low_latency_combine_buffer for this handle")
 
 
 class Destination:
@@ -114,14 +140,9 @@ class PaddedHandle(tuple[Any, ...]):
         self._fill()
 
     def _fill(self) -> None:
-        origins = self.native._origins
-        if self._wanted and not self._filled and origins is not None:
+        if self._wanted and not self._filled and self.native._origins is not None:
             self._filled = True
-            src_info, layout_range = super().__getitem__(slice(2))
-            src_info.copy_(origins[1].view(src_info.shape))
-            ranges = torch.zeros(layout_range.shape, dtype=torch.int64, device="cpu")
-            ranges[:, list(self._members)] = _tables.layout_range(origins, len(ranges), len(self._members))
-            layout_range.copy_(ranges)
+            self.native._fill(super().__getitem__(0), super().__getitem__(1), self._members)
 
     def __getitem__(self, index: Any) -> Any:
         if self and not (isinstance(index, int) and index % len(self) >= 2):

@@ -16,23 +16,21 @@ from typing import Any
 import torch
 
 from .. import _graphs
-from ..errors import ranks_of
 from . import _abi, _autograd, _checks, _padded, _rows
 from ._abi import pointer
 from ._channel import Channel, Shape, State, Step
 from ._errors import reason
 from ._kernels import EventOverlap
-from ._outcome import Outcome
-
-Hook = Callable[[], None]
+from ._outcome import Outcome, Reports
 
 _NO_GRADIENT = "an input requires a gradient, which a step in a CUDA graph does not have: capture it under torch.no_grad()"
 
 
-class Dispatch:
+class Dispatch(Reports):
     """A captured dispatch, which is also its handle. Each replay puts a live step into it, and the replay of the combine takes that out."""
 
     captured = True
+    _NO_OUTCOME = "serry.ep: the step has no result: its graph was not replayed yet, or the last replay failed"
 
     def __init__(self, request: _padded.Request, shape: Shape, to: _padded.Destination) -> None:
         self.shape, self.blocks, self.tokens = shape, (request.local, request.block), len(request.rows)
@@ -41,8 +39,6 @@ class Dispatch:
         self.owner: Any = None
         """What the caller of run wants to find again in the replay of the combine."""
         self.has_combine = False
-        self.outcome: Outcome | None = None
-        """That of the last replay."""
         self.zero_copy_rows: torch.Tensor | None = None
         self._batch = _abi.Batch(tokens=self.tokens, x=pointer(request.rows), experts64=pointer(request.ids), into=to.into)
         self._batch.layer = request.layer
@@ -55,7 +51,7 @@ class Dispatch:
         if renumbering is not self.renumbering:
             self.renumbering = self._batch.renumber = renumbering
             self._batch.renumber_count = len(renumbering or ())
-        self.step = self.outcome = None
+        self.step = self._outcome = None
         self.step = channel.replay(self.shape, self._batch, self._result)
 
     def results(self) -> torch.Tensor:
@@ -78,26 +74,6 @@ class Dispatch:
         raise RuntimeError("serry.ep: the handle of a dispatch in a CUDA graph does not have the sources of the rows")
 
     source_token = source_rank
-
-    @property
-    def missing_experts(self) -> torch.Tensor:
-        """Is Handle.missing_experts for the last replay."""
-        return self._combined().missing_experts
-
-    @property
-    def lost_weight(self) -> torch.Tensor:
-        """Is Handle.lost_weight for the last replay."""
-        return self._combined().lost_weight
-
-    @property
-    def active_ranks(self) -> tuple[int, ...]:
-        """Is Handle.active_ranks for the last replay."""
-        return ranks_of(_abi.mask(self._combined().result.active))
-
-    def _combined(self) -> Outcome:
-        if self.outcome is None:
-            raise RuntimeError("serry.ep: the step has no result: its graph was not replayed yet, or the last replay failed")
-        return self.outcome
 
 
 class Combine:
@@ -125,8 +101,8 @@ class Combine:
         if step.state != State.RECEIVED:
             step.channel.refuse("in a CUDA graph, combines must come in the order of their dispatches, with at most 4 steps in flight")
         routed = step.replay_combine(self._arguments, self._outcome.result)
-        dispatch.outcome = self._outcome if routed else self._combine_chosen(step)
-        return dispatch.outcome
+        dispatch._outcome = self._outcome if routed else self._combine_chosen(step)
+        return dispatch._outcome
 
     def _combine_chosen(self, step: Step) -> Outcome:
         """Is the slow way for ids that the graph has changed since the dispatch."""
@@ -146,8 +122,8 @@ class Combine:
 
 
 def capture_dispatch(
-    request: _padded.Request, shape: Shape, column_major: bool, replay: Callable[[Dispatch], object], with_hook: bool
-) -> tuple[Any, torch.Tensor, Any, EventOverlap, Hook | None]:
+    request: _padded.Request, shape: Shape, replay: Callable[[Dispatch], object], column_major: bool, with_hook: bool
+) -> _padded.Dispatched:
     """Returns the results of low_latency_dispatch in a capture. Each replay of the graph calls replay, which calls Dispatch.run."""
     if request.differentiable:
         raise ValueError(_NO_GRADIENT)
@@ -163,24 +139,12 @@ def capture_dispatch(
     return _rows.pair(to.rows, scales), to.counts, dispatch, EventOverlap(), _nothing if with_hook else None
 
 
-def capture_combine(
-    x: Any,
-    topk_idx: Any,
-    topk_weights: Any,
-    handle: Any,
-    replay: Callable[[Combine], object] | None,
-    with_hook: bool,
-    zero_copy: bool = False,
-    out: torch.Tensor | None = None,
-    combine_wait_recv_cost_stats: torch.Tensor | None = None,
-) -> tuple[torch.Tensor, EventOverlap, Hook | None]:
-    """Returns the results of low_latency_combine in a capture. Each replay of the graph calls replay, or else Combine.run."""
+def capture_combine(results: _padded.Results, replay: Callable[[Combine], object]) -> _padded.Combined:
+    """Returns the results of low_latency_combine in a capture. Each replay of the graph calls replay, which calls Combine.run."""
+    x, topk_idx, topk_weights, handle, with_hook, zero_copy, out, _ = results
     if not isinstance(handle, Dispatch) or handle.has_combine:
         raise ValueError("in a CUDA graph, handle must come from a dispatch in that graph, and can have only one combine")
-    if zero_copy and handle.zero_copy_rows is None:
-        raise ValueError("zero_copy needs a call of get_next_low_latency_combine_buffer for this handle")
-    if combine_wait_recv_cost_stats is not None:
-        raise ValueError("combine_wait_recv_cost_stats is not supported")
+    results.check_options(handle.zero_copy_rows is not None)
     on, tokens = handle.shape.device, handle.tokens
     rows = _checks.results("x", handle.zero_copy_rows if zero_copy else x, handle.blocks, on)
     ids = _checks.tensor("in a CUDA graph, topk_idx", topk_idx, _checks.IDS, tokens, handle.shape.top_k, on=on).long()
@@ -190,7 +154,7 @@ def capture_combine(
     if out is None:
         out = rows.new_empty((tokens, rows.shape[-1]))
     combine = Combine(handle, rows, ids, weights, _checks.target("out", out, (rows.dtype,), tokens, rows.shape[-1], on=on))
-    _graphs.add_break(combine.run if replay is None else functools.partial(replay, combine))
+    _graphs.add_break(functools.partial(replay, combine))
     handle.has_combine, handle.zero_copy_rows = True, None
     return out, EventOverlap(), _nothing if with_hook else None
 

@@ -21,18 +21,18 @@ def rank_prefix(sources: torch.Tensor, ranks: int) -> torch.Tensor:
     return sources[sources >= 0].bincount(minlength=ranks).cumsum(0).int()
 
 
-def source_metadata(origins: torch.Tensor, max_tokens: int, top_k: int, expanded: bool) -> torch.Tensor:
-    """Returns int32 [received tokens, 2 + top_k], in the order (source rank, token).
+def source_metadata(origins: torch.Tensor, max_tokens: int, top_k: int, expanded: bool) -> tuple[torch.Tensor, torch.Tensor]:
+    """Returns the source rank of each received token, and int32 [received tokens, 2 + top_k], in the order (source rank, token).
 
     Column 0 is source rank * max_tokens + token. If expanded, column 2 + k is the row of the token's k-th choice. The rest is -1.
     """
     valid = (origins[0] >= 0).nonzero()[:, 0]
-    tokens, token_of_row = (origins[0, valid] * max_tokens + origins[1, valid]).unique(return_inverse=True)
+    tokens, token_of_row = (origins[0, valid].long() << 32 | origins[1, valid]).unique(return_inverse=True)
     metadata = torch.full((len(tokens), 2 + top_k), -1, dtype=torch.int32, device="cpu")
-    metadata[:, 0] = tokens
+    metadata[:, 0] = (tokens >> 32) * max_tokens + (tokens & 0xFFFFFFFF)
     if expanded:
         metadata[token_of_row, 2 + origins[2, valid].long()] = valid.int()
-    return metadata
+    return tokens >> 32, metadata
 
 
 def expert_prefix(counts: list[int], align: int, expanded: bool) -> torch.Tensor:

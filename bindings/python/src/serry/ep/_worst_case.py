@@ -13,6 +13,7 @@ import torch
 
 from .. import _graphs
 from . import _autograd, _checks, _rows
+from ._kernels import EventOverlap
 
 
 class Cell:
@@ -35,8 +36,8 @@ def dispatch(
     expand: bool,
     tables: dict[str, int] | None = None,
     **facts: Any,
-) -> tuple[Any, torch.Tensor | None, torch.Tensor | None, Any]:
-    """Returns the rows, their experts, their weights and the handle of a captured dispatch.
+) -> tuple[Any, ...]:
+    """Returns the rows, their experts, their weights, the handle and the event of a captured dispatch.
 
     run is the eager call, whose results start with the first three of these, and end with a handle and an event. tables names int32
     tensors of that handle, with their lengths. They and the facts become attributes of the cell.
@@ -61,7 +62,7 @@ def dispatch(
         results = *(received if isinstance(received, tuple) else (received, None)), local_ids, row_weights
         cell.rows = len(results[0])
         if cell.rows > worst:
-            native = getattr(cell.live, "native", getattr(cell.live, "native_handle", cell.live))
+            native = getattr(cell.live, "native", cell.live)
             native._step.refuse(ValueError(f"the CUDA graph has room for {worst} rows, but {cell.rows} have arrived"))
         for target, result, padding in zip(targets, results, (0, 0, -1, 0), strict=True):
             if target is not None:
@@ -72,7 +73,7 @@ def dispatch(
 
     _graphs.add_break(replay)
     assert outputs[0] is not None
-    return _rows.pair(outputs[0], outputs[1]), outputs[2], outputs[3], cell
+    return _rows.pair(outputs[0], outputs[1]), outputs[2], outputs[3], cell, EventOverlap()
 
 
 def combine(run: Callable[..., Any], x: Any, cell: Any, topk_weights: Any, bias: Any) -> tuple[torch.Tensor, torch.Tensor | None]:
@@ -95,8 +96,3 @@ def combine(run: Callable[..., Any], x: Any, cell: Any, topk_weights: Any, bias:
 
     _graphs.add_break(replay)
     return out, summed
-
-
-def most_rows(ranks: int, max_tokens: int, top_k: int, local_experts: int, align: int, expand: bool) -> int:
-    """Returns how many rows a rank can receive if no token names an expert twice."""
-    return ranks * max_tokens * min(top_k, local_experts) + local_experts * (align - 1) if expand else ranks * max_tokens

@@ -12,10 +12,10 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from _serry_plugin.imports import when_imported
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from .._patches import when_imported
 from ..ep import _gradients
 from ._inventory import has_strangers, parameters_of
 from ._layer import Layer
@@ -184,7 +184,7 @@ def _patch_torch() -> None:
             )
 
     register_optimizer_step_pre_hook(before_step)
-    when_imported("transformers.trainer", _refuse_trainer)
+    when_imported({"transformers.trainer": _refuse_trainer})
     plain = DistributedDataParallel.__init__
 
     @functools.wraps(plain)
