@@ -11,7 +11,7 @@ import (
 func (c *Config) checkArrays() error {
 	switch {
 	case c.Initial != nil || c.Load != nil || c.Alloc != nil || c.Free != nil:
-		return errors.New("Config.Arrays excludes Initial, Load, Alloc and Free")
+		return errors.New("Config.Arrays excludes Initial, Load, Alloc and Free; use Loaded and LoadSlot")
 	case len(c.Arrays) != c.Layers:
 		return fmt.Errorf("Config.Arrays has %d layers: want %d", len(c.Arrays), c.Layers)
 	case len(c.Loaded) > c.Slots:

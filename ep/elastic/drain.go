@@ -17,7 +17,8 @@ var ErrNoRoom = errors.New("elastic: the other ranks lack the room for a drain")
 // neither communicates nor waits. Call it after each Sync, and go on with the steps until it reports done.
 // Then finish the steps in flight, and call World.Leave. No step fails or is repeated for that.
 //
-// If all ranks drain, nothing is copied, and all are done after the same Sync.
+// With Config.LoadSlot, or in a group that lacks the slots for Config.Replicas anyway, the others need only the
+// room for one replica of each expert. If all ranks drain, nothing is copied, and all are done after the same Sync.
 //
 // An error matches ErrNoRoom, and the rank still serves. The request ends with that, unless Drain is called
 // again after the next Sync. It then succeeds once there is room.
@@ -94,6 +95,16 @@ func (r roster) grantDrains() {
 	}
 }
 
+// keptInDrain returns how many replicas of each expert a drain must leave. One is enough with Config.LoadSlot,
+// and with Config.Load if the slots are too few for Config.Replicas even before the drain.
+func (r roster) keptInDrain() int {
+	m := &r[r.first()]
+	if m.canLoad && (m.usesArrays || r.totalSlots() < m.minReplicas*m.experts) {
+		return 1
+	}
+	return m.minReplicas
+}
+
 // roomWithout returns an error if the ranks that stay cannot do without one more.
 func (r roster) roomWithout(rank int) error {
 	ranks, slots, minRanks := 0, 0, 1
@@ -103,13 +114,13 @@ func (r roster) roomWithout(rank int) error {
 		}
 	}
 	m := &r[rank]
-	switch need := m.minReplicas * m.experts; {
+	switch need := r.keptInDrain() * m.experts; {
 	case ranks < minRanks:
 		return fmt.Errorf("%w: without rank %d the world would be below its least size (SERRY_MIN_SIZE); "+
 			"add a rank first", ErrNoRoom, rank)
 	case slots < need && len(m.replicas) > 0:
 		return fmt.Errorf("%w: without rank %d they can hold %d experts, but %d replicas of %d experts "+
-			"need %d; add slots or ranks", ErrNoRoom, rank, slots, m.minReplicas, m.experts, need)
+			"need %d; add slots or ranks", ErrNoRoom, rank, slots, r.keptInDrain(), m.experts, need)
 	}
 	return nil
 }

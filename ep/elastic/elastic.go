@@ -62,6 +62,7 @@ type Config struct {
 
 	// Load reads the weights of an expert from storage. It is called for the experts in Initial, and later for any expert that no live rank
 	// holds. It must return the same bytes on all ranks, and only Rewrite may change them. The Manager also calls it from other goroutines.
+	// Weights that differ from those that the group has served, as from a stale checkpoint, are not used.
 	Load func(ctx context.Context, layer, expert int) ([]byte, error)
 	// Alloc returns memory for weights that are fetched from other ranks (default: make). Free, if set, is called to release memory that
 	// Load or Alloc has returned.
@@ -71,9 +72,15 @@ type Config struct {
 	// Arrays keeps the experts in the program's own memory, and replaces Initial, Load, Alloc and Free. It has a list of arrays for each
 	// layer, such as one for each weight tensor. Each array has room for Slots experts of equal size. An expert has the same slot in all
 	// arrays of its layer (Manager.Slot), and a rank never holds more than Slots experts. Loaded lists the experts that the program has
-	// already put into the first slots of every layer. An expert that no rank holds stays missing.
+	// already put into the first slots of every layer.
 	Arrays [][][]byte
 	Loaded []int
+	// LoadSlot reads an expert from storage into a free slot of all Arrays of its layer. The Manager calls it for experts
+	// that no live rank holds, one at a time and on another goroutine, while steps run. It is set on all ranks or none.
+	//
+	// With it, the ranks need only enough slots to hold each expert once. Without it, they need the room for Replicas
+	// after the loss of a rank, and an expert that no rank holds stays missing.
+	LoadSlot func(ctx context.Context, layer, expert, slot int) error
 	// Format describes the weights, such as their types and shapes. It must be equal on all ranks.
 	Format string
 	// WeightsVersion identifies the contents of the weights, for a program that calls Rewrite. It must be equal on all ranks.
@@ -110,6 +117,8 @@ func (c *Config) check(g *pg.Group) error {
 		return fmt.Errorf("Config.Replicas is %d: want 0 to %d", c.Replicas, route.MaxRanks)
 	case c.Load == nil && c.Arrays == nil:
 		return errors.New("Config.Load is nil")
+	case c.LoadSlot != nil && c.Arrays == nil:
+		return errors.New("Config.LoadSlot needs Config.Arrays")
 	case len(c.Format) > maxFormat:
 		return fmt.Errorf("Config.Format has %d bytes: want at most %d", len(c.Format), maxFormat)
 	case c.BytesPerSecond < 0:
@@ -140,9 +149,12 @@ type Status struct {
 	Changed bool
 	// Missing counts the experts of all layers that no active rank holds.
 	Missing int
+	// NoRoom reports that the active ranks have too few slots to hold each expert once. The missing experts then
+	// return only with further ranks.
+	NoRoom bool
 	// SurvivesRank reports that no expert would be missing after the loss of any one more rank. SurvivesHost reports the same for a host.
 	SurvivesRank, SurvivesHost bool
-	// Busy reports that the ranks are planning a new placement or fetching experts for it. The program must keep calling Sync for that
+	// Busy reports that the ranks are computing a new placement or fetching experts for it. The program must keep calling Sync for that
 	// placement to take effect, even while it runs no steps.
 	Busy bool
 	// While Busy, FetchedBytes is how much of the PlannedBytes has arrived, summed over all ranks.
@@ -159,11 +171,11 @@ type Manager struct {
 	store  *store
 
 	counts     []int64 // how often this rank's tokens chose each expert of each layer; halved whenever the loads are examined
-	loads      []int64 // the counts, summed over all ranks
 	sinceLoads int     // the calls of Sync since the loads were last examined
 
-	members    []uint64 // each rank's member.id in the last roster; 0 for a lost rank
-	placements []*route.Placement
+	last       survey // the latest; its roster has all replicas that the ranks held then
+	serving    *arrangement
+	preparing  *preparation // nil unless the next arrangement is being computed, or awaits the other ranks
 	status     Status
 	unbalanced bool // the ranks have changed, and the plans since then have restored replicas but not balanced the load
 	degraded   time.Time
@@ -171,10 +183,9 @@ type Manager struct {
 	hostSafe   bool  // Status.SurvivesHost has held at some time
 	refusal    error // set if this rank has joined with settings or weights that differ from the others'
 
-	speed          speedometer
-	speeds, polled []int // of all ranks: in the placements, and in the last poll
-	drain          drainRequest
-	draining       route.Ranks // the ranks that asked for a drain in the last roster
+	speed  speedometer
+	polled []int // the speeds of all ranks in the last poll
+	drain  drainRequest
 
 	worker     *worker // nil while there is no plan
 	send, recv []byte
@@ -204,7 +215,8 @@ func newManager(ctx context.Context, g *pg.Group, cfg Config) (_ *Manager, err e
 	cfg.BytesPerSecond, cfg.Tolerance = cmp.Or(cfg.BytesPerSecond, DefaultBytesPerSecond), cmp.Or(cfg.Tolerance, DefaultTolerance)
 	cfg.RebalanceEvery = cmp.Or(cfg.RebalanceEvery, DefaultRebalanceEvery)
 	n := cfg.Layers * cfg.Experts
-	m := &Manager{cfg: cfg, group: g, engine: cfg.Engine, counts: make([]int64, n), loads: make([]int64, n), placements: make([]*route.Placement, cfg.Layers)}
+	m := &Manager{cfg: cfg, group: g, engine: cfg.Engine, counts: make([]int64, n), last: survey{loads: make([]int64, n)}}
+	m.serving = &arrangement{placements: make([]*route.Placement, cfg.Layers)}
 	if m.engine == nil {
 		host := g.Internal(portKey).ListenHost()
 		if m.engine, err = transfer.Open(ctx, transfer.Config{Listen: []string{host}}); err != nil {
@@ -218,7 +230,8 @@ func newManager(ctx context.Context, g *pg.Group, cfg Config) (_ *Manager, err e
 	m.self = member{
 		id: newID(), layers: cfg.Layers, experts: cfg.Experts, minReplicas: max(cfg.Replicas, 2), tolerance: cfg.Tolerance, slots: min(cfg.Slots, cfg.Experts),
 		format: cfg.Format, weights: cfg.WeightsVersion, usesArrays: cfg.Arrays != nil, avoidsSlow: cfg.AvoidSlowRanks,
-		host: peernet.Of(m.engine.Endpoint()).Address().Host, engine: m.engine.Addr(),
+		canLoad: cfg.Load != nil || cfg.LoadSlot != nil,
+		host:    peernet.Of(m.engine.Endpoint()).Address().Host, engine: m.engine.Addr(),
 	}
 	if cfg.Arrays != nil {
 		err = m.store.adoptLoaded()
@@ -241,7 +254,7 @@ func newID() uint64 {
 }
 
 // Placement returns the present placement of a layer. It must not be changed.
-func (m *Manager) Placement(layer int) *route.Placement { return m.placements[layer] }
+func (m *Manager) Placement(layer int) *route.Placement { return m.serving.placements[layer] }
 
 // Expert returns the weights of an expert, or nil if this rank does not serve it. If a new placement removes an expert from this rank, its
 // weights stay available until the next Sync, so that steps in flight can finish.
@@ -280,22 +293,24 @@ func count(counts []int64, experts []int32) {
 // Loads returns the loads of a layer's experts over all ranks, as they were last examined. Older tokens count less.
 func (m *Manager) Loads(layer int) []float64 {
 	loads := make([]float64, m.cfg.Experts)
-	for e, n := range m.loads[layer*m.cfg.Experts:][:m.cfg.Experts] {
+	for e, n := range m.last.loads[layer*m.cfg.Experts:][:m.cfg.Experts] {
 		loads[e] = float64(n)
 	}
 	return loads
 }
 
 // Layout returns the experts that each rank serves in a layer.
-func (m *Manager) Layout(layer int) eplb.Layout { return eplb.LayoutOf(m.placements[layer]) }
+func (m *Manager) Layout(layer int) eplb.Layout { return eplb.LayoutOf(m.serving.placements[layer]) }
 
 // Rewrite calls write for each expert that this rank serves, so that the program can store a new version of its weights. All ranks must
 // call it between the same two calls of Sync, while no step runs. It does not communicate.
 //
 // Rewrite discards the experts that were fetched but are not in service yet, so a repair never mixes versions. The next Sync plans again,
 // or fails if the ranks' versions differ. If write returns an error, the rank must exit.
+// From then on, Config.Load and Config.LoadSlot must give the new version.
 func (m *Manager) Rewrite(version uint64, write func() error) error {
 	m.stopWorker()
+	m.self.rewritten = true
 	m.self.id, m.self.weights = newID(), version // a new identity makes the other ranks treat this one as new, and so ask for its replicas again
 	if err := m.store.rewrite(write); err != nil {
 		m.refusal = fmt.Errorf("elastic: the weights were rewritten in part: %w", err)
@@ -309,6 +324,7 @@ func (m *Manager) stopWorker() {
 		<-m.worker.done
 		m.worker = nil
 	}
+	m.preparing = nil
 }
 
 // Close stops fetching and frees all weights. It does not communicate.

@@ -22,7 +22,6 @@ import (
 	"github.com/serry-project/serry/internal/weights/verified"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
-	"github.com/serry-project/serry/transfer"
 )
 
 const (
@@ -162,8 +161,8 @@ func (c *cluster) serve(x *rank, r int, joining bool) error {
 		x.mu.Lock()
 		x.status, x.layouts = status, [layers]eplb.Layout{m.Layout(0), m.Layout(1)}
 		x.active = pg.Set{}
-		for r, id := range m.members {
-			if id != 0 {
+		for r, member := range m.last.roster {
+			if member.id != 0 {
 				x.active.Add(r)
 			}
 		}
@@ -292,7 +291,7 @@ func TestThreeReplicasAreRestored(t *testing.T) {
 	c := newCluster(t, 5, 3, Config{Slots: 7, Replicas: 3})
 	c.kill(1)
 	for _, l := range c.untilSafe() {
-		for e, ranks := range placementOf(l, experts, false).Replicas {
+		for e, ranks := range holdersOf(l, experts) {
 			require.GreaterOrEqual(t, len(ranks), 3, "expert %d", e)
 		}
 	}
@@ -405,13 +404,30 @@ func TestRanksThatDifferAllFail(t *testing.T) {
 }
 
 func FuzzParseMember(f *testing.F) {
-	f.Add((&member{id: 1, layers: 2, experts: 3, slots: 2, engine: "a:1", replicas: []replica{{index: 1, size: 9, keys: make([]transfer.Key, 2)}, {index: 4, size: 1, keys: make([]transfer.Key, 1)}}, target: []int{0, 4}}).encode())
+	replicas := []replica{{index: 1, size: 9, keys: make([]byte, 2*keyBytes)}, {index: 4, size: 1, keys: make([]byte, keyBytes)}}
+	seed := member{id: 1, layers: 2, experts: 3, slots: 2, engine: "a:1", holdings: newHoldings(replicas, []int{0, 4})}
+	seed.checksums = make(checksums, 6).encode()
+	f.Add(seed.encode(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if m, err := parseMember(b); err == nil {
-			require.Equal(t, b, m.encode())
+		var m member
+		if m.parse(b, &member{}) == nil {
+			require.Equal(t, b, m.encode(nil))
+			require.Equal(t, m.encoded, newHoldings(m.replicas, m.target).encoded)
 			require.Len(t, roster{m}.layouts(), m.layers)
+			require.Len(t, parseChecksums(m.checksums), len(m.checksums)/checksumBytes)
 		}
 	})
+}
+
+func placementOf(l eplb.Layout, experts int, primaryOnly bool) *route.Placement {
+	r := make(roster, len(l))
+	for rank, held := range l {
+		r[rank] = member{id: 1, layers: 1, experts: experts}
+		for _, e := range held {
+			r[rank].replicas = append(r[rank].replicas, replica{index: e})
+		}
+	}
+	return arrange(r, primaryOnly).placements[0]
 }
 
 func TestPrimariesAreSpreadEvenly(t *testing.T) {
@@ -452,7 +468,10 @@ func TestRewriteDiscardsCopiesOfTheOldVersion(t *testing.T) {
 				return
 			}
 			defer m.Close()
-			status, err := m.Sync(ctx)
+			var status Status
+			for err == nil && m.worker == nil {
+				status, err = m.Sync(ctx)
+			}
 			assert.NoError(t, err)
 			<-m.worker.done // the other rank's expert has been fetched, but is not in service yet
 			_, err = w.Barrier(ctx)

@@ -16,14 +16,14 @@ const (
 
 // targetOf plans the layouts of all layers, and returns the experts that they assign to one rank. Both the
 // result and loads use replica.index to identify an expert.
-func (r roster) targetOf(rank int, layouts []eplb.Layout, loads []int64, tolerance float64) ([]int, error) {
+func (r roster) targetOf(rank int, loads []int64, tolerance float64) ([]int, error) {
 	if tolerance < 1 && slices.ContainsFunc(r, func(m member) bool { return m.recovered }) {
 		tolerance = min(tolerance, recoveryTolerance)
 	}
-	var target []int
+	target := []int{}
 	experts := r[rank].experts
 	p := eplb.Problem{Loads: make([]float64, experts), Hosts: r.hosts(), Tolerance: tolerance}
-	for layer, current := range layouts {
+	for layer, current := range r.layouts() {
 		for e := range p.Loads {
 			p.Loads[e] = float64(max(loads[layer*experts+e], 0) + priorLoad)
 		}
@@ -52,10 +52,10 @@ func (r roster) planLayer(p eplb.Problem) (eplb.Layout, error) {
 	if p.Tolerance < 1 { // a repair comes first, and makes the fewest copies
 		l = staying.spareSlowRanks(p, l)
 	}
-	holders := holdersOf(l, len(p.Loads))
+	holders, least := holdersOf(l, len(p.Loads)), r.keptInDrain()
 	for rank, m := range r {
 		if m.leaving {
-			covered := func(e int) bool { return len(holders[e]) >= m.minReplicas }
+			covered := func(e int) bool { return len(holders[e]) >= least }
 			l[rank] = slices.DeleteFunc(slices.Clone(p.Current[rank]), covered)
 		}
 	}

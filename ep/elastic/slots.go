@@ -17,6 +17,7 @@ func (r roster) live() (ranks []int) {
 }
 
 // checkSpareSlots returns an error if, at the start, the loss of one rank would leave too few slots for a repair.
+// Ranks that can load experts need only the room for each expert once.
 func (r roster) checkSpareSlots() error {
 	live := r.live()
 	if slices.ContainsFunc(live, func(rank int) bool { return !r[rank].usesArrays || r[rank].version > 0 }) {
@@ -33,10 +34,16 @@ func (r roster) checkSpareSlots() error {
 		}
 	}
 	m, others := &r[smallest], len(live)-1
+	if m.canLoad && total < m.experts {
+		return fmt.Errorf("too few slots: the %d ranks have %d together, but there are %d experts; give each rank %d slots",
+			len(live), total, m.experts, (m.experts+others)/len(live))
+	} else if m.canLoad {
+		return nil
+	}
 	replicas := min(m.minReplicas, others)
 	if left, need := total-r[largest].slots, replicas*m.experts; left < need {
 		return fmt.Errorf("too few spare slots: the weights of rank %d have %d slots, and after the loss of rank %d the others would have %d, "+
-			"but %d replicas of %d experts need %d; give each rank %d slots",
+			"but %d replicas of %d experts need %d; give each rank %d slots, or set LoadSlot (load)",
 			smallest, m.slots, largest, left, replicas, m.experts, need, (need+others-1)/others)
 	}
 	return nil
@@ -67,26 +74,26 @@ func (r roster) plannedSlots() []int {
 	return all
 }
 
-// outOfSlots reports whether every rank has either fetched its whole target, or stopped in the state full.
-func (r roster) outOfSlots() bool {
-	return !slices.ContainsFunc(r, func(m member) bool { return m.id != 0 && m.progress != ready && m.progress != full })
+// holderLists is roster.holders while replicas are being dropped.
+type holderLists [][]int
+
+func (h holderLists) without(index, rank int) []int {
+	return slices.DeleteFunc(slices.Clone(h[index]), func(holder int) bool { return holder == rank })
 }
 
 // dropSurplus frees slots. Each rank gives up the replicas that are not in its target, if their experts survive the same failures without
 // them. If that frees no slot at all, it calls breakDeadlock.
 func (r roster) dropSurplus() {
-	holders, dropped := map[int][]int{}, false
-	for rank, m := range r {
-		for _, x := range m.replicas {
-			holders[x.index] = append(holders[x.index], rank)
-		}
-	}
+	holders, dropped, keptInDrain := holderLists(r.holders()), false, r.keptInDrain()
 	for rank := range r {
 		m := &r[rank]
-		m.replicas = slices.DeleteFunc(m.replicas, func(x replica) bool {
-			before := holders[x.index]
-			after := slices.DeleteFunc(slices.Clone(before), func(holder int) bool { return holder == rank })
-			if _, wanted := slices.BinarySearch(m.target, x.index); wanted || len(after) < m.minReplicas || r.onTwoHosts(after) != r.onTwoHosts(before) {
+		m.drop(func(x replica) bool {
+			if m.wants(x.index) {
+				return false
+			}
+			after := holders.without(x.index, rank)
+			asSafe := len(after) >= m.minReplicas && r.onTwoHosts(after) == r.onTwoHosts(holders[x.index])
+			if !asSafe && !(m.leaving && keptInDrain == 1 && r.handedOver(x.index, after)) {
 				return false
 			}
 			holders[x.index], dropped = after, true
@@ -98,39 +105,65 @@ func (r roster) dropSurplus() {
 	}
 }
 
+// handedOver reports whether one of an expert's holders will keep it.
+func (r roster) handedOver(index int, holders []int) bool {
+	return slices.ContainsFunc(holders, func(rank int) bool { return r[rank].wants(index) })
+}
+
 // breakDeadlock handles full ranks that wait for each other: each can free a slot only after another has fetched an expert. In each layer
 // that lacks a replica, each such rank gives up one replica that is not in its target, provided that the expert has another one. The rank
 // then fetches an expert of its target, so every round makes progress.
-func (r roster) breakDeadlock(holders map[int][]int) {
+func (r roster) breakDeadlock(holders holderLists) {
 	live := r.live()
 	experts, least := r[live[0]].experts, min(r[live[0]].minReplicas, len(live))
 	fewest := slices.Repeat([]int{least}, r[live[0]].layers) // by layer: the lowest number of replicas among the experts that have at least one
 	for index, ranks := range holders {
-		fewest[index/experts] = min(fewest[index/experts], len(ranks))
+		if len(ranks) > 0 {
+			fewest[index/experts] = min(fewest[index/experts], len(ranks))
+		}
 	}
 	for _, rank := range live {
-		m, used, waits, spare := &r[rank], map[int]int{}, map[int]bool{}, map[int]int{}
+		m, slots := &r[rank], make([]int, len(fewest))
 		for _, index := range m.target {
-			if _, has := m.replica(index); !has && len(holders[index]) > 0 {
-				waits[index/experts] = true
+			if _, has := m.replica(index); !has && len(holders[index]) > 0 && fewest[index/experts] < least {
+				slots[index/experts] = 1
 			}
 		}
-		for _, x := range m.replicas {
-			layer := x.index / experts
-			used[layer]++
-			best, found := spare[layer]
-			if _, wanted := slices.BinarySearch(m.target, x.index); !wanted && (!found || len(holders[x.index]) > len(holders[best])) {
-				spare[layer] = x.index
-			}
-		}
-		m.replicas = slices.DeleteFunc(m.replicas, func(x replica) bool {
-			layer := x.index / experts
-			stuck := fewest[layer] < least && waits[layer] && used[layer] == m.slots
-			if best, found := spare[layer]; !stuck || !found || best != x.index || len(holders[best]) <= fewest[layer] {
-				return false
-			}
-			holders[x.index] = slices.DeleteFunc(holders[x.index], func(holder int) bool { return holder == rank })
-			return true
-		})
+		r.freeSlots(rank, holders, slots, fewest)
 	}
+}
+
+// makeRoomForMissing frees the slots that the ranks need to load the experts that no rank holds.
+func (r roster) makeRoomForMissing() {
+	holders := holderLists(r.holders())
+	for _, rank := range r.live() {
+		m := &r[rank]
+		slots := make([]int, m.layers)
+		for _, index := range m.target {
+			if m.usesArrays && len(holders[index]) == 0 {
+				slots[index/m.experts]++
+			}
+		}
+		r.freeSlots(rank, holders, slots, slices.Repeat([]int{1}, m.layers))
+	}
+}
+
+// freeSlots tries to leave a rank so many free slots in each layer. It drops replicas that are not in the rank's target,
+// those with the most holders first, but leaves each expert of a layer at least keep[layer] replicas.
+func (r roster) freeSlots(rank int, holders holderLists, slots, keep []int) {
+	m := &r[rank]
+	used, dropped := make([]int, m.layers), map[int]bool{}
+	for _, x := range m.replicas {
+		used[x.index/m.experts]++
+	}
+	spare := slices.DeleteFunc(indices(m.replicas), m.wants)
+	slices.SortStableFunc(spare, func(a, b int) int { return len(holders[b]) - len(holders[a]) })
+	for _, index := range spare {
+		layer := index / m.experts
+		if m.slots-used[layer] < slots[layer] && len(holders[index]) > keep[layer] {
+			holders[index], dropped[index] = holders.without(index, rank), true
+			used[layer]--
+		}
+	}
+	m.drop(func(x replica) bool { return dropped[x.index] })
 }

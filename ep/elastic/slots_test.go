@@ -1,6 +1,8 @@
 package elastic
 
 import (
+	"log/slog"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"testing"
@@ -8,40 +10,90 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// settle simulates Manager.updatePlacement and the workers after a change of the ranks, for one layer with Config.Arrays.
-func settle(t *testing.T, r roster, loads []int64) {
-	for _, tolerance := range []float64{1, 0.05} {
-		layouts := r.layouts()
-		for _, rank := range r.live() {
-			var err error
-			r[rank].target, err = r.targetOf(rank, layouts, loads, tolerance)
-			require.NoError(t, err)
+// settle simulates Sync and the workers after a change of the ranks, for one layer with Config.Arrays. It returns
+// the arrangement at the end, and how many proposals had missing experts.
+func settle(t *testing.T, r roster, loads []int64) (_ *arrangement, lacking int) {
+	r.grantDrains()
+	present, unbalanced := arrange(r, false), true
+	for s := (survey{roster: r, loads: loads, regrouped: true}); ; s = (survey{roster: r, loads: loads}) {
+		p := s.propose(present, false)
+		require.LessOrEqual(t, p.health.Missing, present.health.Missing)
+		lacking += min(p.health.Missing, 1)
+		present, r = p.arrangement, slices.Clone(p.roster)
+		tolerance := 1.0
+		if p.next == finished && !unbalanced {
+			return present, lacking
+		} else if p.next == finished {
+			tolerance, unbalanced = 0.05, false
 		}
-		for {
-			for _, rank := range r.live() {
-				m := &r[rank]
-				m.progress = ready
-				for _, index := range m.target {
-					if _, has := m.replica(index); !has && len(m.replicas) == m.slots {
-						m.progress = full
-					} else if !has {
-						m.replicas = append(m.replicas, replica{index: index})
-						slices.SortFunc(m.replicas, func(a, b replica) int { return a.index - b.index })
-					}
+		for _, rank := range r.live() {
+			w := worker{roster: p.roster, rank: rank, store: &store{held: make([]*held, r[rank].experts)}, log: slog.New(slog.DiscardHandler)}
+			for _, x := range r[rank].replicas {
+				w.store.held[x.index] = &held{}
+			}
+			n := w.plan(func() ([]int, error) {
+				if p.next == resume {
+					return r[rank].target, nil
+				}
+				return p.roster.targetOf(rank, loads, tolerance)
+			})
+			r[rank].target = w.target
+			r[rank].progress = r[rank].obtain(n, p.stalled)
+		}
+	}
+}
+
+// obtain does what worker.run does.
+func (m *member) obtain(n needs, stalled bool) progress {
+	add := func(list []int) (added int) {
+		for _, index := range list[:min(len(list), m.slots-len(m.replicas))] {
+			m.replicas, added = append(slices.Clone(m.replicas), replica{index: index}), added+1
+		}
+		slices.SortFunc(m.replicas, func(a, b replica) int { return a.index - b.index })
+		return added
+	}
+	if m.canLoad && len(n.missing) > 0 && (add(n.missing) > 0 || !stalled) {
+		return paused
+	} else if add(n.copies) < len(n.copies) || len(n.missing) > 0 {
+		return full
+	}
+	return ready
+}
+
+// Layouts with few spare slots go through losses, returns and drains, while the loads shift.
+func TestTightLayoutsRestoreEveryExpert(t *testing.T) {
+	random := rand.New(rand.NewPCG(3, 4))
+	for range 40 {
+		ranks, slots := 4+random.IntN(9), 2+random.IntN(6)
+		experts := (ranks-1)*slots - random.IntN(2*slots)
+		fresh := func(rank int) member {
+			return member{id: 1, layers: 1, experts: experts, minReplicas: 2, slots: slots, usesArrays: true, canLoad: true, host: uint64(1 + rank/4)}
+		}
+		r, loads := make(roster, ranks), make([]int64, experts)
+		for turn := range 12 {
+			for e := range loads {
+				loads[e] = int64(500 * math.Exp(random.NormFloat64()))
+			}
+			for rank := range r {
+				if r[rank].id == 0 || r[rank].draining {
+					r[rank] = fresh(rank)
 				}
 			}
-			if r.complete() {
-				r.keepTargets()
-				break
+			a, _ := settle(t, r, loads)
+			require.Zero(t, a.health.Missing, "after a return")
+			r = slices.Clone(a.roster)
+			victim, lacking := random.IntN(ranks), 0
+			if turn%3 == 0 {
+				r[victim].draining = true
+				a, lacking = settle(t, r, loads)
+				require.True(t, lacking == 0 && a.roster.released(victim), "%d experts in %d by %d slots", experts, ranks, slots)
+			} else {
+				r[victim], r[random.IntN(ranks)] = member{}, member{}
+				a, lacking = settle(t, r, loads)
+				require.Equal(t, len(r.live())*slots < experts, a.health.NoRoom)
+				require.True(t, a.health.NoRoom || a.health.Missing == 0 && lacking <= 4, "%+v after %d", a.health, lacking)
 			}
-			before := len(slices.Concat(r.layouts()[0]...))
-			r.dropSurplus()
-			if len(slices.Concat(r.layouts()[0]...)) == before {
-				break
-			}
-			status, err := r.describe(r.layouts())
-			require.NoError(t, err)
-			require.Zero(t, status.Missing)
+			r = slices.Clone(a.roster)
 		}
 	}
 }
@@ -65,10 +117,9 @@ func TestFullRanksRestoreAllReplicas(t *testing.T) {
 		rank := random.IntN(len(r))
 		for _, m := range []member{{}, fresh(rank)} {
 			r[rank] = m
-			settle(t, r, loads)
-			status, err := r.describe(r.layouts())
-			require.NoError(t, err)
-			require.True(t, status.SurvivesRank, "turn %d, with %d ranks", turn, len(r.live()))
+			a, lacking := settle(t, r, loads)
+			r = slices.Clone(a.roster)
+			require.True(t, a.health.SurvivesRank && lacking == 0, "turn %d, with %d ranks", turn, len(r.live()))
 		}
 	}
 }

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/ep/internal/pace"
-	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/base/epport"
 	"github.com/serry-project/serry/pg"
 )
@@ -17,7 +16,7 @@ const FullSpeed = pace.Full
 // Speeds returns the speed of each rank's experts, in percent of the typical rank's. It is FullSpeed unless
 // Config.AvoidSlowRanks has found the rank slow, and 0 for a lost rank. It is equal on all ranks, and changes
 // only with Status.Changed. A slow rank's own tokens still go at its pace, so give it fewer requests.
-func (m *Manager) Speeds() []int { return slices.Clone(m.speeds) }
+func (m *Manager) Speeds() []int { return slices.Clone(m.serving.speeds) }
 
 // speedometer measures this rank's speed, in windows that end in the same Sync on all ranks.
 type speedometer struct {
@@ -64,43 +63,11 @@ func (s *speedometer) compare(rank int, length time.Duration) {
 	}
 }
 
-// recentLoads returns the experts' recent loads over all ranks. It communicates only if a rank is slow.
+// recentLoads returns the experts' recent loads over all ranks, or nil if no rank is slow.
 func (m *Manager) recentLoads(ctx context.Context, speeds []int) (loads []int64, err error) {
-	loads = make([]int64, len(m.counts))
 	if slices.ContainsFunc(speeds, func(speed int) bool { return speed%FullSpeed != 0 }) {
+		loads = make([]int64, len(m.counts))
 		_, err = m.group.AllReduce(ctx, pg.I64(loads), pg.I64(m.speed.counts), pg.Sum)
 	}
 	return loads, err
-}
-
-// share sets the shares of new placements, and reports whether they or the speeds have changed. If nothing
-// else has changed, the present shares stay while they are good.
-func (m *Manager) share(placements []*route.Placement, speeds []int, loads []int64, changed bool) bool {
-	afresh := changed || !slices.Equal(speeds, m.speeds)
-	m.speeds, changed = slices.Clone(speeds), afresh
-	for layer, p := range placements {
-		var present [][]int
-		if !afresh {
-			present = m.placements[layer].Shares
-		}
-		p.Shares = present
-		p.Shares = pace.Shares(p, speeds, loads[layer*m.cfg.Experts:][:m.cfg.Experts])
-		changed = changed || !slices.EqualFunc(p.Shares, present, slices.Equal)
-	}
-	return changed
-}
-
-// reroute divides the rows anew among the replicas that are in service. Copies in progress go on.
-func (m *Manager) reroute(ctx context.Context, speeds []int) error {
-	loads, err := m.recentLoads(ctx, speeds)
-	if err != nil {
-		return err
-	}
-	placements := make([]*route.Placement, len(m.placements))
-	for layer, p := range m.placements {
-		placements[layer] = new(*p)
-	}
-	m.status.Changed = m.share(placements, speeds, loads, false)
-	m.install(placements, &m.status)
-	return nil
 }

@@ -7,16 +7,27 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/internal/weights/verified"
 	"github.com/serry-project/serry/transfer"
 )
 
 // replica describes a complete copy of an expert's weights on some rank.
 type replica struct {
-	index    int            // layer*Experts + expert
-	keys     []transfer.Key // the key with which peers read each of the expert's memory ranges
+	index    int    // layer*Experts + expert
+	keys     []byte // the transfer.Key with which peers read each of the expert's memory ranges, encoded
 	size     int
 	checksum uint32
+}
+
+const keyBytes = 16
+
+func (r replica) parts() int { return len(r.keys) / keyBytes }
+
+func (r replica) key(part int) transfer.Key {
+	d := codec.Decoder{Rest: r.keys[part*keyBytes:]}
+	return transfer.Key{ID: d.U64(), Secret: d.U64()}
 }
 
 // memory locates the weights of an expert. They are either one block from Load or Alloc, or one slot in each array of the expert's layer.
@@ -44,9 +55,11 @@ type store struct {
 
 	serving []memory // the experts that the program sees, by replica.index; only Sync changes it
 	retired []held   // experts that the placement no longer has on this rank; the next Sync frees them
+	freeing sync.WaitGroup
 
-	mu   sync.Mutex
-	held []held // all complete experts on this rank, by replica.index
+	mu    sync.Mutex
+	held  []*held // all complete experts on this rank, by replica.index
+	count int     // of those
 }
 
 type held struct {
@@ -56,7 +69,7 @@ type held struct {
 
 func newStore(cfg *Config, engine *transfer.Engine) *store {
 	n := cfg.Layers * cfg.Experts
-	return &store{cfg: cfg, engine: engine, arrays: newArrays(cfg), serving: make([]memory, n), held: make([]held, n)}
+	return &store{cfg: cfg, engine: engine, arrays: newArrays(cfg), serving: make([]memory, n), held: make([]*held, n)}
 }
 
 func (s *store) index(layer, expert int) int { return layer*s.cfg.Experts + expert }
@@ -89,21 +102,28 @@ func (s *store) free(index int, m memory) {
 	}
 }
 
-var errNoStorage = errors.New("no other rank has given it, and there is no Config.Load")
+var errNoStorage = errors.New("no other rank has given it, and there is no Config.Load or Config.LoadSlot")
 
 // load reads an expert from storage.
 func (s *store) load(ctx context.Context, index int) (memory, error) {
-	b, err := []byte(nil), errNoStorage
+	layer, expert := index/s.cfg.Experts, index%s.cfg.Experts
+	m, err := memory{parts: make([][]byte, 1)}, errNoStorage
 	if s.cfg.Load != nil {
-		b, err = s.cfg.Load(ctx, index/s.cfg.Experts, index%s.cfg.Experts)
-	}
-	if err == nil && len(b) == 0 {
-		err = errors.New("it has no bytes")
+		if m.parts[0], err = s.cfg.Load(ctx, layer, expert); err == nil && m.size() == 0 {
+			err = errors.New("it has no bytes")
+		}
+	} else if s.cfg.LoadSlot != nil {
+		if m, err = s.arrays.take(ctx, layer); err != nil {
+			return memory{}, err
+		}
+		if err = s.cfg.LoadSlot(ctx, layer, expert, m.slot); err != nil {
+			s.free(index, m)
+		}
 	}
 	if err != nil {
 		return memory{}, fmt.Errorf("cannot load %s: %w", s.name(index), err)
 	}
-	return memory{parts: [][]byte{b}}, nil
+	return m, nil
 }
 
 func (s *store) loadAll(ctx context.Context, experts []int) error {
@@ -144,17 +164,21 @@ func (s *store) add(index int, m memory, checksum uint32) error {
 			s.discard(h)
 			return fmt.Errorf("%s: %w", s.name(index), err)
 		}
-		h.keys = append(h.keys, key)
+		e := codec.Encoder(h.keys)
+		e.U64(key.ID)
+		e.U64(key.Secret)
+		h.keys = e
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.held[index] = h
+	s.held[index] = &h
+	s.count++
 	return nil
 }
 
 func (s *store) discard(h held) {
-	for _, key := range h.keys {
-		_ = s.engine.Unregister(key) // it fails only if the engine is closed, which has unregistered everything
+	for part := range h.parts() {
+		_ = s.engine.Unregister(h.key(part)) // it fails only if the engine is closed, which has unregistered everything
 	}
 	s.free(h.index, h.memory)
 }
@@ -162,15 +186,16 @@ func (s *store) discard(h held) {
 func (s *store) has(index int) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.held[index].memory.parts != nil
+	return s.held[index] != nil
 }
 
 // replicas lists the experts that the store holds, in ascending order of their index.
 func (s *store) replicas() (list []replica) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	list = make([]replica, 0, s.count)
 	for _, h := range s.held {
-		if h.memory.parts != nil {
+		if h != nil {
 			list = append(list, h.replica)
 		}
 	}
@@ -186,8 +211,8 @@ func (s *store) serve(list []replica, only bool) {
 		s.serving[r.index], keep[r.index] = s.held[r.index].memory, true
 	}
 	for i, h := range s.held {
-		if only && h.memory.parts != nil && !keep[i] {
-			s.retired, s.held[i] = append(s.retired, h), held{}
+		if only && h != nil && !keep[i] {
+			s.retired, s.held[i], s.count = append(s.retired, *h), nil, s.count-1
 			if s.arrays != nil {
 				s.arrays.mark(i/s.cfg.Experts, h.memory.slot, slotRetired)
 			}
@@ -195,12 +220,22 @@ func (s *store) serve(list []replica, only bool) {
 	}
 }
 
+// freeRetired frees in the background, because that waits for the peers that are reading the experts.
 func (s *store) freeRetired() {
-	for _, h := range s.retired {
+	retired := s.retired
+	if len(retired) == 0 {
+		return
+	}
+	for _, h := range retired {
 		s.serving[h.index] = memory{}
-		s.discard(h)
 	}
 	s.retired = nil
+	s.freeing.Go(func() {
+		defer bug.Caught()
+		for _, h := range retired {
+			s.discard(h)
+		}
+	})
 }
 
 // rewrite drops the experts that are not in service, calls write for the others, and computes their checksums again.
@@ -208,11 +243,14 @@ func (s *store) rewrite(write func() error) error {
 	s.freeRetired()
 	s.serve(slices.DeleteFunc(s.replicas(), func(r replica) bool { return s.serving[r.index].parts == nil }), true)
 	s.freeRetired()
+	s.freeing.Wait()
 	err := write()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for i := range s.held {
-		s.held[i].checksum = s.held[i].memory.checksum()
+	for _, h := range s.held {
+		if h != nil {
+			h.checksum = h.memory.checksum()
+		}
 	}
 	return err
 }
@@ -220,4 +258,5 @@ func (s *store) rewrite(write func() error) error {
 func (s *store) close() {
 	s.serve(nil, true)
 	s.freeRetired()
+	s.freeing.Wait()
 }

@@ -1,15 +1,11 @@
 package elastic
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
 	"time"
-
-	"github.com/serry-project/serry/ep/route"
-	"github.com/serry-project/serry/pg"
 )
 
 // ErrIncompatible matches the errors of Sync about ranks whose Config or weights do not fit together.
@@ -22,7 +18,8 @@ func (incompatible) Is(target error) bool { return target == ErrIncompatible }
 // Sync is a collective call between steps. It must follow each Boundary before the next step, also on the ranks that have just joined,
 // because a new rank does not hold its predecessor's experts. A step that began before one call must end before the next.
 //
-// It is usually one small AllGather, and never waits for a copy. If it returns *pg.RankLost, call it again after Resume. If ranks differ in
+// It is usually one small AllGather. Placements are computed and experts are copied in the background, and Sync
+// waits for neither: it only agrees when to switch. If it returns *pg.RankLost, call it again after Resume. If ranks differ in
 // their Config or their weights, it fails on all of them, unless the differing rank has just joined. In that case only that rank fails, and
 // it must exit.
 func (m *Manager) Sync(ctx context.Context) (Status, error) {
@@ -33,10 +30,17 @@ func (m *Manager) Sync(ctx context.Context) (Status, error) {
 	m.status.Changed = false
 	m.drain.beforeSync()
 	due, err := m.poll(ctx)
-	if err == nil && due.update {
-		err = m.updatePlacement(ctx, due.examine)
-	} else if err == nil && due.reroute {
-		err = m.reroute(ctx, m.polled)
+	switch {
+	case err != nil:
+	case due.regroup:
+		err = m.update(ctx, due)
+	case due.prepared:
+		m.adopt(m.preparing.Load())
+	case m.preparing != nil:
+	case due.update:
+		err = m.update(ctx, due)
+	case due.reroute:
+		err = m.reroute(ctx, slices.Clone(m.polled))
 	}
 	if err != nil {
 		return Status{}, fmt.Errorf("elastic: %w", err)
@@ -45,148 +49,90 @@ func (m *Manager) Sync(ctx context.Context) (Status, error) {
 	return m.status, nil
 }
 
-// exchange gathers every rank's description. It returns the roster, and the loads summed over all ranks.
-func (m *Manager) exchange(ctx context.Context) (roster, []int64, error) {
-	self := m.self
-	// read the progress before the replicas, so that a rank which reports ready lists all the experts that it has fetched
-	self.progress, _, _ = m.worker.state()
-	self.version, self.replicas, self.target = m.status.Version, m.store.replicas(), m.worker.goal()
-	self.speed, self.lasting = m.speed.Speed(), m.speed.Lasting()
-	self.recovered = m.speed.spared && !self.lasting
-	self.draining, self.leaving, self.minRanks = m.drain.asked, m.drain.granted, m.group.Internal(portKey).MinRanks()
-	mine, sizes := self.encode(), make([]int64, m.group.Size())
-	if _, err := m.group.AllGather(ctx, pg.I64(sizes), pg.I64([]int64{int64(len(mine))}), nil); err != nil {
-		return nil, nil, err
-	}
-	counts, total := make([]int, len(sizes)), 0
-	for rank, n := range sizes {
-		counts[rank], total = int(n), total+int(n)
-	}
-	all, r := make([]byte, total), make(roster, len(sizes))
-	res, err := m.group.AllGather(ctx, pg.U8(all), pg.U8(mine), counts)
+// update ends the current plan, and starts to compute the next arrangement. If the ranks have changed, a plain
+// arrangement serves until then. It changes nothing unless all its collectives have succeeded.
+func (m *Manager) update(ctx context.Context, due agenda) error {
+	s, err := m.exchange(ctx, due.donor)
 	if err != nil {
-		return nil, nil, err
+		return err
 	}
-	for rank, n := range counts {
-		if res.Active.Has(m.group.Slots()[rank]) {
-			if r[rank], err = parseMember(all[:n]); err != nil {
-				return nil, nil, fmt.Errorf("rank %d: %w", rank, err)
-			}
+	s.regrouped, s.examine = due.regroup || !s.roster.sameRanks(m.last.roster), due.examine
+	m.worker.abandon(s.roster)
+	m.last, m.self.rewritten, m.status.Busy = s, false, true
+	if s.regrouped {
+		s.roster.grantDrains()
+		for rank := range s.roster {
+			m.status.Version = max(m.status.Version, s.roster[rank].version)
 		}
-		all = all[n:]
+		m.repairing = true
+		m.install(&proposal{arrangement: arrange(s.roster, m.cfg.PrimaryOnly), differs: true, next: repair}, true)
 	}
-	joiner, err := r.check()
-	if err = cmp.Or(err, r.checkSpareSlots()); err != nil {
-		err = incompatible{err}
-	}
-	switch {
-	case joiner == m.group.Rank():
-		m.refusal = fmt.Errorf("elastic: %w", err)
-		return nil, nil, err
-	case joiner >= 0:
-		m.cfg.Log.Warn("refusing a rank that has joined", "joiner", joiner, "error", err)
-		if _, err := m.group.Barrier(ctx); err != nil { // the rejected rank never arrives, so the barrier ends when it is lost
-			return nil, nil, err
-		}
-		return m.exchange(ctx)
-	case err != nil:
-		return nil, nil, err
-	}
-	loads := make([]int64, len(m.counts))
-	_, err = m.group.AllReduce(ctx, pg.I64(loads), pg.I64(m.counts), pg.Sum)
-	return r, loads, err
+	present, primaryOnly := m.serving, m.cfg.PrimaryOnly
+	m.preparing = prepare(func() proposal { return s.propose(present, primaryOnly) })
+	return nil
 }
 
-// updatePlacement makes a new placement from the experts that the ranks hold, and starts the next plan. It changes nothing unless all its
-// collectives have succeeded.
-//
-// Ranks give up replicas only when every rank holds its whole target, and no rank has joined or left since the plan was made. Until then,
-// all complete replicas are in service. After the ranks have changed, a first plan restores the replicas with the fewest copies, and a
-// second one balances the load. If experts are missing, they are loaded and put in service before anything is copied. Ranks whose
-// Config.Arrays are full give up surplus replicas earlier, and go on with the plan for as long as that makes room.
-func (m *Manager) updatePlacement(ctx context.Context, examine bool) error {
-	r, loads, err := m.exchange(ctx)
+// reroute starts to divide the rows anew among the replicas that are in service. Copies in progress go on.
+func (m *Manager) reroute(ctx context.Context, speeds []int) error {
+	recent, err := m.recentLoads(ctx, speeds)
 	if err != nil {
 		return err
 	}
-	recent, err := m.recentLoads(ctx, r.speeds())
-	if err != nil {
-		return err
-	}
-	changed := !slices.Equal(r.ids(), m.members) || r.draining() != m.draining
-	if changed {
-		r.grantDrains()
-	}
-	complete := !changed && r.complete()
-	crowded := !changed && !complete && r.outOfSlots()
-	unfinished := !complete && !crowded && m.worker != nil
-	if complete {
-		r.keepTargets()
-	} else if crowded {
-		r.dropSurplus()
-	}
-	layouts := r.layouts()
-	status, err := r.describe(layouts)
-	if err != nil {
-		return err
-	}
-	m.store.serve(r[m.group.Rank()].replicas, complete || crowded)
-	m.members, m.loads, status.Changed = r.ids(), loads, changed
-	for _, x := range r {
-		status.Version = max(status.Version, x.version)
-	}
-	m.draining = r.draining()
-	m.self.drained, m.self.needed = r.departures()
-	placements := make([]*route.Placement, len(layouts))
-	for layer, l := range layouts {
-		placements[layer] = placementOf(l, m.cfg.Experts, m.cfg.PrimaryOnly)
-		placements[layer].Drained = m.self.drained
-		placements[layer].PreferHosts(r.hosts(), r.active(), loads[layer*m.cfg.Experts:][:m.cfg.Experts])
-		status.Changed = status.Changed || !slices.EqualFunc(placements[layer].Replicas, m.placements[layer].Replicas, slices.Equal) ||
-			!slices.Equal(placements[layer].Hosts, m.placements[layer].Hosts)
-	}
-	moved := status.Changed
-	status.Changed = m.share(placements, r.speeds(), recent, moved)
-	m.install(placements, &status)
+	present := m.serving
+	m.preparing, m.status.Busy = prepare(func() proposal { return proposeShares(present, speeds, recent) }), true
+	return nil
+}
 
-	previous := m.worker
-	m.worker = nil
-	if previous != nil {
-		previous.abandon(r)
-	}
-	rank := m.group.Rank()
+// adopt puts a proposal into service, once all ranks have computed it, and starts the next plan.
+func (m *Manager) adopt(p *proposal) {
+	r, loads, rank := p.roster, m.last.loads, m.group.Rank()
 	plan := func(tolerance float64) func() ([]int, error) {
-		return func() ([]int, error) { return r.targetOf(rank, layouts, loads, tolerance) }
+		return func() ([]int, error) { return r.targetOf(rank, loads, tolerance) }
 	}
+	var target func() ([]int, error)
 	switch {
-	case changed || unfinished:
-		m.worker, m.unbalanced = m.start(previous, r, plan(1), changed && status.Missing > 0 && !m.self.usesArrays), true
-	case crowded && moved: // slots have become free, so the same plan goes on
-		m.worker = m.start(previous, r, func() ([]int, error) { return r[rank].target, nil }, false)
-	case m.unbalanced || examine:
-		m.worker, m.unbalanced, m.sinceLoads = m.start(previous, r, plan(m.cfg.Tolerance), false), false, 0
+	case p.next == unaffected:
+	case p.next == repair:
+		target, m.unbalanced = plan(1), true
+	case p.next == resume:
+		target = func() ([]int, error) { return r[rank].target, nil }
+	case m.unbalanced || p.examine:
+		target, m.unbalanced, m.sinceLoads = plan(m.cfg.Tolerance), false, 0
 		m.speed.spared = r[rank].lasting
 		for i := range m.counts {
 			m.counts[i] /= 2
 		}
+	default:
+		m.worker = nil
 	}
-	status.Busy = m.worker != nil
-	before := m.drain
-	m.drain.settle(r, rank, status.Busy)
-	m.drain.logChange(before, m.cfg.Log)
-	m.repairing = m.repairing || changed
-	m.report(status)
-	return nil
+	m.preparing = nil
+	m.install(p, target != nil || m.worker != nil)
+	if target != nil { // only now, so that it finds the slots that have been retired
+		m.worker = m.start(p, target)
+	}
 }
 
-// install puts placements into service under a new version, if the status says that they have changed.
-func (m *Manager) install(placements []*route.Placement, status *Status) {
-	if status.Changed {
-		status.Version++
-		for layer, p := range placements {
-			m.placements[layer], p.Version = p, status.Version
-		}
+// install puts an arrangement into service, under a new version if it routes otherwise.
+func (m *Manager) install(p *proposal, busy bool) {
+	rank, status := m.group.Rank(), p.health
+	status.Version, status.Changed, status.Busy = m.status.Version, p.differs, busy
+	if p.next == unaffected {
+		status.FetchedBytes, status.PlannedBytes = m.status.FetchedBytes, m.status.PlannedBytes
 	}
+	if p.differs {
+		status.Version++
+		for _, placement := range p.placements {
+			placement.Version = status.Version
+		}
+	} else {
+		p.placements = m.serving.placements
+	}
+	m.serving = p.arrangement
+	m.store.serve(p.roster[rank].replicas, p.retires)
+	before := m.drain
+	m.drain.settle(p.roster, rank, busy)
+	m.drain.logChange(before, m.cfg.Log)
+	m.report(status)
 }
 
 // report records a new status. It logs when the group loses or regains the ability to survive a failure.
@@ -198,6 +144,13 @@ func (m *Manager) report(s Status) {
 	case s.SurvivesRank && !m.degraded.IsZero():
 		m.cfg.Log.Info("the group can survive another failure", "after", time.Since(m.degraded).Round(time.Millisecond), "version", s.Version)
 		m.degraded = time.Time{}
+	}
+	switch {
+	case s.NoRoom && !m.status.NoRoom:
+		m.cfg.Log.Warn("the remaining ranks have too few slots to hold every expert; replace the lost ranks",
+			"without_any", s.Missing)
+	case s.Missing == 0 && m.status.Missing > 0:
+		m.cfg.Log.Info("every expert has a replica again", "version", s.Version)
 	}
 	if repaired := m.repairing && !s.Busy; repaired && m.hostSafe && !s.SurvivesHost {
 		m.cfg.Log.Warn("the repair has ended, but some experts have all replicas on one host: "+

@@ -27,12 +27,13 @@ const (
 // worker carries out one plan on its own goroutine: it computes this rank's target, and fetches the experts that are missing. At most
 // one worker runs at a time. mu guards the fields below it, which the Manager reads.
 type worker struct {
-	store   *store
-	log     *slog.Logger
-	roster  roster
-	rank    int
-	limiter *rate.Limiter
-	avoid   map[int]bool // ranks from which a fetch has failed
+	store     *store
+	log       *slog.Logger
+	roster    roster
+	checksums checksums
+	rank      int
+	limiter   *rate.Limiter
+	avoid     map[int]bool // ranks from which a fetch has failed
 
 	stop context.CancelFunc
 	done chan struct{}
@@ -41,35 +42,43 @@ type worker struct {
 	progress         progress
 	target           []int
 	fetched, planned int64
-	copying          *source // the source of the copy in progress, or nil
+	source           *source // the source of the copy in progress, or nil
 }
 
-// start runs a plan in a new worker. The previous worker must have been told to stop, and the new one waits until it has. If urgent is set,
-// the worker obtains only the experts that no rank holds.
-func (m *Manager) start(previous *worker, r roster, plan func() ([]int, error), urgent bool) *worker {
+// start runs a plan in a new worker. The previous worker must have been told to stop, and the new one waits until it has.
+func (m *Manager) start(p *proposal, plan func() ([]int, error)) *worker {
 	ctx, cancel := context.WithCancel(context.Background())
 	burst := max(verified.ChunkBytes, int(m.cfg.BytesPerSecond/100))
 	w := &worker{
-		store: m.store, log: m.cfg.Log, roster: r, rank: m.group.Rank(), limiter: rate.NewLimiter(rate.Limit(m.cfg.BytesPerSecond), burst),
-		avoid: map[int]bool{}, stop: cancel, done: make(chan struct{}), progress: working,
+		store: m.store, log: m.cfg.Log, roster: p.roster, checksums: m.last.checksums, rank: m.group.Rank(),
+		limiter: rate.NewLimiter(rate.Limit(m.cfg.BytesPerSecond), burst),
+		avoid:   map[int]bool{}, stop: cancel, done: make(chan struct{}), progress: loading,
 	}
+	previous := m.worker
 	go func() {
 		defer bug.Caught()
 		defer close(w.done)
 		if previous != nil {
 			<-previous.done
 		}
-		w.run(ctx, plan, urgent)
+		outcome := w.run(ctx, w.plan(plan), p.stalled)
+		if ctx.Err() == nil {
+			w.update(func() { w.progress = outcome })
+		}
 	}()
 	return w
 }
 
 // abandon stops the worker. If it was copying from a rank that is not in the new roster, abandon logs that.
 func (w *worker) abandon(now roster) {
+	if w == nil {
+		return
+	}
 	w.update(func() {
-		if s := w.copying; s != nil && now[s.rank].id != w.roster[s.rank].id {
+		if s := w.source; s != nil && now[s.rank].id != w.roster[s.rank].id {
 			w.discarded(s, errors.New("that rank was lost"))
 		}
+		w.source = nil
 	})
 	w.stop()
 }
@@ -106,47 +115,79 @@ func (w *worker) update(change func()) {
 	change()
 }
 
-func (w *worker) run(ctx context.Context, plan func() ([]int, error), urgent bool) {
-	target, err := plan()
+// needs lists the experts of its target that a rank lacks.
+type needs struct {
+	missing []int // no rank holds these
+	copies  []int // those with the fewest replicas on ranks that stay come first
+}
+
+// plan computes the target, and returns what this rank lacks of it.
+func (w *worker) plan(compute func() ([]int, error)) (n needs) {
+	target, err := compute()
 	if err != nil { // planning fails on all ranks alike, so all keep the experts that they have
 		w.log.Warn("cannot place the experts on the remaining ranks", "error", err)
-		for _, r := range w.roster[w.rank].replicas {
-			target = append(target, r.index)
+		target = indices(w.roster[w.rank].replicas)
+	}
+	planned, staying := int64(0), map[int]int{}
+	for _, index := range slices.DeleteFunc(slices.Clone(target), w.store.has) {
+		sources := w.sources(index)
+		if len(sources) == 0 {
+			n.missing = append(n.missing, index)
+			continue
 		}
+		n.copies, planned = append(n.copies, index), planned+int64(sources[0].size)
+		staying[index] = len(slices.DeleteFunc(sources, func(s source) bool { return w.roster[s.rank].leaving }))
 	}
-	missing := slices.DeleteFunc(slices.Clone(target), w.store.has)
-	wanted := len(missing)
-	if urgent {
-		missing = slices.DeleteFunc(missing, func(index int) bool { return len(w.sources(index)) > 0 })
-	}
-	planned := int64(0)
-	for _, index := range missing {
-		if sources := w.sources(index); len(sources) > 0 {
-			planned += int64(sources[0].size)
-		}
-	}
+	slices.SortStableFunc(n.copies, func(a, b int) int { return staying[a] - staying[b] })
 	w.update(func() { w.target, w.planned = target, planned })
-	outcome := ready
-	for _, index := range missing {
-		switch err := w.obtain(ctx, index); {
-		case ctx.Err() != nil:
-			return
-		case errors.Is(err, errNoSlot) || errors.Is(err, errNoStorage) && len(w.sources(index)) == 0:
-			outcome = max(outcome, full)
-		case err != nil && outcome != failed:
-			w.log.Warn("cannot fetch an expert; trying again soon", "error", err)
-			outcome = failed
+	return n
+}
+
+// run obtains experts, and returns the outcome. Missing experts come first, and are tried again between the copies.
+// The worker pauses for slots unless the last such pause has brought nothing.
+func (w *worker) run(ctx context.Context, n needs, stalled bool) progress {
+	var tried time.Time
+	copied, loaded := ready, ready
+	for ctx.Err() == nil {
+		if len(n.missing) > 0 && time.Since(tried) >= retryAfter {
+			var noSlot bool
+			loaded, noSlot = w.obtainAll(ctx, n.missing, ready)
+			if noSlot && !stalled || slices.ContainsFunc(n.missing, w.store.has) {
+				return paused
+			}
+			tried = time.Now()
 		}
+		w.update(func() { w.progress = copying })
+		if len(n.copies) == 0 {
+			break
+		}
+		copied, _ = w.obtainAll(ctx, n.copies[:1], copied)
+		n.copies = n.copies[1:]
 	}
+	outcome := max(copied, loaded)
 	if outcome == failed {
 		select {
 		case <-time.After(retryAfter):
 		case <-ctx.Done():
 		}
-	} else if len(missing) < wanted {
-		outcome = failed
 	}
-	w.update(func() { w.progress = outcome })
+	return outcome
+}
+
+// obtainAll returns the worse of its outcome and an earlier one. It logs only the first failure.
+func (w *worker) obtainAll(ctx context.Context, list []int, outcome progress) (_ progress, noSlot bool) {
+	for _, index := range list {
+		switch err := w.obtain(ctx, index); {
+		case ctx.Err() != nil:
+			return outcome, false
+		case errors.Is(err, errNoSlot) || errors.Is(err, errNoStorage) && len(w.sources(index)) == 0:
+			outcome, noSlot = max(outcome, full), noSlot || errors.Is(err, errNoSlot)
+		case err != nil && outcome != failed:
+			w.log.Warn("cannot fetch an expert; trying again soon", "error", err)
+			outcome = failed
+		}
+	}
+	return outcome, noSlot
 }
 
 // source is a replica on another rank.
@@ -182,9 +223,9 @@ func (w *worker) sources(index int) (list []source) {
 func (w *worker) obtain(ctx context.Context, index int) (err error) {
 	sources := w.sources(index)
 	for _, s := range sources {
-		w.update(func() { w.copying = &s })
+		w.update(func() { w.source = &s })
 		copied, failure := w.fetch(ctx, s)
-		w.update(func() { w.copying = nil })
+		w.update(func() { w.source = nil })
 		if failure == nil {
 			return w.store.add(index, copied, s.checksum)
 		} else if ctx.Err() != nil || errors.Is(failure, errNoSlot) {
@@ -192,16 +233,39 @@ func (w *worker) obtain(ctx context.Context, index int) (err error) {
 		}
 		w.avoid[s.rank], err = true, errors.Join(err, w.discarded(&s, failure))
 	}
-	loaded, failure := w.store.load(ctx, index)
+	loaded, sum, failure := w.load(ctx, index)
 	if failure != nil {
 		return errors.Join(err, failure)
 	}
-	checksum := loaded.checksum()
-	if len(sources) > 0 && (checksum != sources[0].checksum || loaded.size() != sources[0].size) {
-		w.store.free(index, loaded)
-		return errors.Join(err, fmt.Errorf("%s in storage differs from that of rank %d", w.store.name(index), sources[0].rank))
+	return w.store.add(index, loaded, sum)
+}
+
+// load reads an expert from storage, and verifies that it has the weights that the group serves.
+func (w *worker) load(ctx context.Context, index int) (_ memory, sum uint32, err error) {
+	want, name := w.checksums[index], w.store.name(index)
+	if want.state == outdated && w.roster[w.rank].canLoad {
+		witness := w.checksums.witness(index/w.store.cfg.Experts, w.store.cfg.Experts)
+		if witness < 0 {
+			return memory{}, 0, fmt.Errorf("%s was lost during a rewrite, and no other expert shows whether the storage "+
+				"has the new version; start a rank that brings it", name)
+		}
+		loaded, _, err := w.load(ctx, witness)
+		if err != nil {
+			return memory{}, 0, err
+		}
+		w.store.free(witness, loaded)
 	}
-	return w.store.add(index, loaded, checksum)
+	loaded, err := w.store.load(ctx, index)
+	if err != nil {
+		return memory{}, 0, err
+	}
+	sum = loaded.checksum()
+	if want.state >= current && !want.matches(loaded.size(), sum) {
+		w.store.free(index, loaded)
+		return memory{}, 0, fmt.Errorf("%s in storage differs from the weights that the group has served; "+
+			"store the present version of the model", name)
+	}
+	return loaded, sum, nil
 }
 
 // fetch copies a replica, and verifies it against the checksum that it had when it was loaded.
@@ -216,14 +280,14 @@ func (w *worker) fetch(ctx context.Context, s source) (_ memory, err error) {
 	if err != nil {
 		return memory{}, err
 	}
-	if len(to.parts) != len(s.keys) || to.size() != s.size {
-		err = fmt.Errorf("it has %d bytes in %d arrays there, but %d in %d here", s.size, len(s.keys), to.size(), len(to.parts))
+	if len(to.parts) != s.parts() || to.size() != s.size {
+		err = fmt.Errorf("it has %d bytes in %d arrays there, but %d in %d here", s.size, s.parts(), to.size(), len(to.parts))
 	}
 	fetched := 0
 	if err == nil {
 		requests := make([]transfer.Request, len(to.parts))
 		for i, part := range to.parts {
-			requests[i] = transfer.Request{Key: s.keys[i], Local: part}
+			requests[i] = transfer.Request{Key: s.key(i), Local: part}
 		}
 		err = verified.Read(ctx, peer, requests, s.checksum, verified.Options{Timeout: chunkTimeout, Unregistered: true, Before: func(bytes int) error {
 			err := w.limiter.WaitN(ctx, bytes)

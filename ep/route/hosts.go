@@ -1,6 +1,10 @@
 package route
 
-import "slices"
+import (
+	"slices"
+
+	"github.com/serry-project/serry/ep/internal/tally"
+)
 
 // PreferHosts sets p.Hosts if that keeps rows on their hosts, and gives the busiest rank no more of them. It reports whether it did.
 //
@@ -13,25 +17,29 @@ func (p *Placement) PreferHosts(hosts []uint64, active Ranks, loads []int64) boo
 	if !slices.ContainsFunc(loads, func(n int64) bool { return n > 0 }) {
 		loads = nil
 	}
-	plain, near := *p, *p
-	plain.Hosts, near.Hosts = nil, slices.Clone(hosts)
+	sources := tally.New(active, p.Ranks, hosts)
 	before, after, keepsRows := make([]int64, p.Ranks), make([]int64, p.Ranks), false
 	for e, holders := range p.Replicas {
-		load := int64(1)
+		load, shares := int64(1), []int(nil)
 		if loads != nil {
 			load = loads[e]
 		}
-		for src := active.Next(0); src >= 0 && src < p.Ranks && len(holders) > 0; src = active.Next(src + 1) {
-			if from, to := plain.Owner(e, active, src), near.Owner(e, active, src); from >= 0 {
-				before[from] += load
-				after[to] += load
-				keepsRows = keepsRows || near.shareHost(to, src) && !near.shareHost(from, src)
-			}
+		if p.Shares != nil {
+			shares = p.Shares[e]
 		}
+		rule := tally.Rule{Spread: p.Spread, PrimaryOnly: p.PrimaryOnly}
+		plain, plainLocal := sources.Count(e, holders, rule, shares)
+		rule.PreferHosts = true
+		near, nearLocal := sources.Count(e, holders, rule, shares)
+		for i, rank := range holders {
+			before[rank] += load * int64(plain[i])
+			after[rank] += load * int64(near[i])
+		}
+		keepsRows = keepsRows || nearLocal > plainLocal
 	}
 	if !keepsRows || slices.Max(after) > slices.Max(before) {
 		return false
 	}
-	p.Hosts = near.Hosts
+	p.Hosts = slices.Clone(hosts)
 	return true
 }

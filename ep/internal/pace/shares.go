@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/serry-project/serry/ep/internal/tally"
 	"github.com/serry-project/serry/ep/route"
 )
 
@@ -57,15 +58,17 @@ func divide(p *route.Placement, speeds []int, loads []int64) *division {
 			active.Add(rank)
 		}
 	}
-	sources, most := active.Slots(), max(slices.Max(loads), 1)
-	d := &division{p: p, speeds: speeds, sources: len(sources), rows: make([]int64, p.Ranks)}
+	sources, most := tally.New(active, p.Ranks, p.Hosts), max(slices.Max(loads), 1)
+	rule := tally.Rule{Spread: p.Spread, PrimaryOnly: p.PrimaryOnly, PreferHosts: p.Hosts != nil}
+	d := &division{p: p, speeds: speeds, sources: sources.Len(), rows: make([]int64, p.Ranks)}
 	for e, holders := range p.Replicas {
-		load, shares := 1+max(loads[e], 0)<<16/most, make([]int, len(holders))
-		for _, src := range sources {
-			if owner := p.Owner(e, active, src); owner >= 0 {
-				shares[slices.Index(holders, owner)]++
-				d.rows[owner] += load
-			}
+		load, shares := 1+max(loads[e], 0)<<16/most, []int(nil)
+		if p.Shares != nil {
+			shares = p.Shares[e]
+		}
+		shares, _ = sources.Count(e, holders, rule, shares)
+		for i, rank := range holders {
+			d.rows[rank] += load * int64(shares[i])
 		}
 		d.loads, d.shares = append(d.loads, load), append(d.shares, shares)
 	}

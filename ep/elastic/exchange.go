@@ -1,0 +1,96 @@
+package elastic
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/serry-project/serry/pg"
+)
+
+// describeSelf returns this rank's member. complete includes the holdings even if the others know them.
+func (m *Manager) describeSelf(complete bool) member {
+	self := m.self
+	// read the progress before the replicas, so that a rank which reports ready lists all the experts that it has fetched
+	self.progress, _, _ = m.worker.state()
+	self.holdings = newHoldings(m.store.replicas(), m.worker.goal())
+	if last := m.last.roster.at(m.group.Rank()); !complete && last.id == self.id && bytes.Equal(last.encoded, self.encoded) {
+		self.encoded = nil
+	}
+	self.version, self.drained, self.needed = m.status.Version, m.serving.drained, m.serving.needed
+	self.speed, self.lasting = m.speed.Speed(), m.speed.Lasting()
+	self.recovered = m.speed.spared && !self.lasting
+	self.draining, self.leaving, self.minRanks = m.drain.asked, m.drain.granted, m.group.Internal(portKey).MinRanks()
+	return self
+}
+
+// gather collects all members. If donor is not -1, a rank has joined: all ranks then send their holdings, and
+// the donor also sends the checksums.
+func (m *Manager) gather(ctx context.Context, donor int) (roster, error) {
+	self := m.describeSelf(donor >= 0)
+	if donor == m.group.Rank() {
+		self.checksums = m.last.checksums.encode()
+	}
+	m.send = self.encode(m.send[:0])
+	sizes := make([]int64, m.group.Size())
+	if _, err := m.group.AllGather(ctx, pg.I64(sizes), pg.I64([]int64{int64(len(m.send))}), nil); err != nil {
+		return nil, err
+	}
+	counts, total := make([]int, len(sizes)), 0
+	for rank, n := range sizes {
+		counts[rank], total = int(n), total+int(n)
+	}
+	m.recv = slices.Grow(m.recv[:0], total)[:total]
+	res, err := m.group.AllGather(ctx, pg.U8(m.recv), pg.U8(m.send), counts)
+	if err != nil {
+		return nil, err
+	}
+	r, rest, slots := make(roster, len(sizes)), m.recv, m.group.Slots()
+	for rank, n := range counts {
+		if res.Active.Has(slots[rank]) {
+			if err := r[rank].parse(rest[:n], m.last.roster.at(rank)); err != nil {
+				return nil, fmt.Errorf("rank %d: %w", rank, err)
+			}
+		}
+		rest = rest[n:]
+	}
+	return r, nil
+}
+
+// exchange gathers a roster whose ranks fit together, and the loads. It changes nothing unless it refuses this rank.
+func (m *Manager) exchange(ctx context.Context, donor int) (s survey, err error) {
+	if s.roster, err = m.gather(ctx, donor); err != nil {
+		return s, err
+	}
+	known, running := m.last.checksums, slices.IndexFunc(s.roster, func(m member) bool { return m.version > 0 })
+	if donor >= 0 && running > donor { // the donor was lost meanwhile
+		return m.exchange(ctx, running)
+	} else if m.status.Version == 0 && running >= 0 {
+		known = parseChecksums(s.roster[running].checksums)
+	}
+	known, joiner, err := s.roster.check(known)
+	if err = cmp.Or(err, s.roster.checkSpareSlots()); err != nil {
+		err = incompatible{err}
+	}
+	switch {
+	case joiner == m.group.Rank():
+		m.refusal = fmt.Errorf("elastic: %w", err)
+		return s, err
+	case joiner >= 0:
+		m.cfg.Log.Warn("refusing a rank that has joined", "joiner", joiner, "error", err)
+		if _, err := m.group.Barrier(ctx); err != nil { // the rejected rank never arrives, so the barrier ends when it is lost
+			return s, err
+		}
+		return m.exchange(ctx, donor)
+	case err != nil:
+		return s, err
+	}
+	s.checksums, s.loads = known, make([]int64, len(m.counts))
+	if _, err = m.group.AllReduce(ctx, pg.I64(s.loads), pg.I64(m.counts), pg.Sum); err != nil {
+		return s, err
+	}
+	s.recent, err = m.recentLoads(ctx, s.roster.speeds())
+	return s, err
+}
