@@ -17,8 +17,8 @@ var ErrNoRoom = errors.New("elastic: the other ranks lack the room for a drain")
 // neither communicates nor waits. Call it after each Sync, and go on with the steps until it reports done.
 // Then finish the steps in flight, and call World.Leave. No step fails or is repeated for that.
 //
-// With Config.LoadSlot, or in a group that lacks the slots for Config.Replicas anyway, the others need only the
-// room for one replica of each expert. If all ranks drain, nothing is copied, and all are done after the same Sync.
+// With Config.LoadSlot, or with Config.Load and a Config.Replicas of 1, the others need only the room for one
+// replica of each expert. If all ranks drain, nothing is copied, and all are done after the same Sync.
 //
 // An error matches ErrNoRoom, and the rank still serves. The request ends with that, unless Drain is called
 // again after the next Sync. It then succeeds once there is room.
@@ -95,11 +95,10 @@ func (r roster) grantDrains() {
 	}
 }
 
-// keptInDrain returns how many replicas of each expert a drain must leave. One is enough with Config.LoadSlot,
-// and with Config.Load if the slots are too few for Config.Replicas even before the drain.
+// keptInDrain returns how many replicas of each expert the granted drains leave.
 func (r roster) keptInDrain() int {
-	m := &r[r.first()]
-	if m.canLoad && (m.usesArrays || r.totalSlots() < m.minReplicas*m.experts) {
+	m, staying := &r[r.first()], r.without(func(m member) bool { return m.leaving })
+	if m.acceptsOne && staying.totalSlots() < m.minReplicas*m.experts {
 		return 1
 	}
 	return m.minReplicas
@@ -113,14 +112,17 @@ func (r roster) roomWithout(rank int) error {
 			ranks, slots, minRanks = ranks+1, slots+m.slots, max(minRanks, m.minRanks)
 		}
 	}
-	m := &r[rank]
-	switch need := r.keptInDrain() * m.experts; {
+	m, replicas := &r[rank], r[rank].minReplicas
+	if r[r.first()].acceptsOne {
+		replicas = 1
+	}
+	switch need := replicas * m.experts; {
 	case ranks < minRanks:
 		return fmt.Errorf("%w: without rank %d the world would be below its least size (SERRY_MIN_SIZE); "+
 			"add a rank first", ErrNoRoom, rank)
 	case slots < need && len(m.replicas) > 0:
 		return fmt.Errorf("%w: without rank %d they can hold %d experts, but %d replicas of %d experts "+
-			"need %d; add slots or ranks", ErrNoRoom, rank, slots, r.keptInDrain(), m.experts, need)
+			"need %d; add slots or ranks", ErrNoRoom, rank, slots, replicas, m.experts, need)
 	}
 	return nil
 }

@@ -1,6 +1,8 @@
 // Package elastic keeps the experts of a model placed well while ranks fail and join, and while loads shift.
 // It also routes around slow ranks, and drains ranks that are to leave.
 //
+// Package moe runs the loop below for programs that have none of their own.
+//
 // Each rank has a Manager, which owns the weights of that rank's experts. After a loss the ranks copy the experts that have too few
 // replicas from each other, in the background. A new rank gets tokens only for experts that it has fetched. Every copy is verified
 // before it is used, and a new placement takes effect in the same call of Sync on all ranks.
@@ -54,7 +56,8 @@ type Config struct {
 	// Slots is how many experts of each layer this rank may hold. To restore two replicas after a loss, the survivors need 2*Experts
 	// together. While a placement changes, a rank holds its old and its new experts.
 	Slots int
-	// Replicas is the number of replicas that every expert should have, as far as the slots allow. Values below 2 count as 2.
+	// Replicas is the number of replicas that every expert should have, as far as the slots allow. Values below 2 count as 2,
+	// except in a Drain.
 	Replicas int
 	// Initial tells which experts New loads on this rank; it applies to every layer. It is nil for a rank that joins a running group, which
 	// fetches its experts from the others instead.
@@ -198,7 +201,7 @@ var portKey epport.Key
 //
 // Call Sync only in the loop of steps, after the Boundary. A replacement enters in the middle of that loop,
 // so an extra Sync at its start would meet another call of the other ranks. ep.New needs no placement from
-// the Manager: give it Config.Replicas, as examples/experts does.
+// the Manager: give it Config.Replicas. Package moe has such a loop.
 func New(ctx context.Context, g *pg.Group, cfg Config) (*Manager, error) {
 	m, err := newManager(ctx, g, cfg)
 	if err != nil {
@@ -230,8 +233,8 @@ func newManager(ctx context.Context, g *pg.Group, cfg Config) (_ *Manager, err e
 	m.self = member{
 		id: newID(), layers: cfg.Layers, experts: cfg.Experts, minReplicas: max(cfg.Replicas, 2), tolerance: cfg.Tolerance, slots: min(cfg.Slots, cfg.Experts),
 		format: cfg.Format, weights: cfg.WeightsVersion, usesArrays: cfg.Arrays != nil, avoidsSlow: cfg.AvoidSlowRanks,
-		canLoad: cfg.Load != nil || cfg.LoadSlot != nil,
-		host:    peernet.Of(m.engine.Endpoint()).Address().Host, engine: m.engine.Addr(),
+		canLoad: cfg.Load != nil || cfg.LoadSlot != nil, acceptsOne: cfg.LoadSlot != nil || cfg.Load != nil && cfg.Replicas == 1,
+		host: peernet.Of(m.engine.Endpoint()).Address().Host, engine: m.engine.Addr(),
 	}
 	if cfg.Arrays != nil {
 		err = m.store.adoptLoaded()

@@ -32,6 +32,7 @@ type member struct {
 	slots           int
 	usesArrays      bool // its experts are in Config.Arrays
 	canLoad         bool // it has Config.Load or Config.LoadSlot
+	acceptsOne      bool // a drain may leave an expert with one replica
 	format          string
 	weights         uint64 // Config.WeightsVersion
 	rewritten       bool   // it has called Rewrite since the last roster
@@ -142,7 +143,7 @@ func (h *holdings) drop(surplus func(replica) bool) {
 }
 
 func (m *member) flags() []*bool {
-	return []*bool{&m.usesArrays, &m.canLoad, &m.rewritten, &m.avoidsSlow, &m.lasting, &m.recovered, &m.draining, &m.leaving}
+	return []*bool{&m.usesArrays, &m.canLoad, &m.acceptsOne, &m.rewritten, &m.avoidsSlow, &m.lasting, &m.recovered, &m.draining, &m.leaving}
 }
 
 func (m *member) encode(e codec.Encoder) []byte {

@@ -67,7 +67,7 @@ func TestTightLayoutsRestoreEveryExpert(t *testing.T) {
 		ranks, slots := 4+random.IntN(9), 2+random.IntN(6)
 		experts := (ranks-1)*slots - random.IntN(2*slots)
 		fresh := func(rank int) member {
-			return member{id: 1, layers: 1, experts: experts, minReplicas: 2, slots: slots, usesArrays: true, canLoad: true, host: uint64(1 + rank/4)}
+			return member{id: 1, layers: 1, experts: experts, minReplicas: 2, slots: slots, usesArrays: true, canLoad: true, acceptsOne: true, host: uint64(1 + rank/4)}
 		}
 		r, loads := make(roster, ranks), make([]int64, experts)
 		for turn := range 12 {

@@ -26,13 +26,13 @@ var Guards = []Mutation{
 	{
 		Name: "weights from storage are not compared", Property: "identical output", File: "ep/elastic/worker.go",
 		Test: "ep/elastic TestChangedWeightsInStorageAreNotLoaded",
-		Old:  "checksum != sources[0].checksum",
-		New:  `checksum != sources[0].checksum && !broken.Is("weights from storage are not compared")`,
+		Old:  "!want.matches(loaded.size(), sum)",
+		New:  `!want.matches(loaded.size(), sum) && !broken.Is("weights from storage are not compared")`,
 	},
 	{
 		Name: "ranks may differ in RoundScales", Property: "mismatches are reported", File: "ep/config.go",
 		Test: "ep TestRanksMustAgreeOnRoundScales",
-		Old:  "	if c.RoundScales {\n",
-		New:  `	if c.RoundScales && !broken.Is("ranks may differ in RoundScales") {` + "\n",
+		Old:  "number[c.RoundScales]",
+		New:  `number[c.RoundScales && !broken.Is("ranks may differ in RoundScales")]`,
 	},
 }
