@@ -68,7 +68,7 @@ func (m *metrics) logMissing(p *route.Placement, active route.Ranks) int {
 		m.logged[e] = true
 	}
 	if len(missing) > 0 {
-		m.warn("experts have no live replica, so their tokens get incomplete output or an error: restart the lost ranks",
+		m.warn("experts have no live replica, so their tokens get incomplete output or an error: load them again, or restart the lost ranks",
 			"experts", missing, "active_ranks", active.Slots())
 	}
 	return count
@@ -134,13 +134,23 @@ func (m *metrics) resumeWork() {
 	}
 }
 
-// busiestExpert returns the expert with the most rows, or -1. A Quiet program has its own numbers for experts.
+// busiestExpert returns the expert with the most rows, or -1, or epport.OneSource. A Quiet program has its own
+// numbers for experts.
 func (in *inbound) busiestExpert() int {
-	expert, most := -1, int32(0)
+	expert, most, rows := -1, int32(0), len(in.entries)
 	for i, n := range in.counts {
-		if n > most && !in.b.cfg.Quiet {
+		if n > most {
 			expert, most = in.b.residents[i], n
 		}
+	}
+	standsOut := 4*(int(most)-rows/max(len(in.counts), 1)) > rows // it adds a third to the rank's rows
+	for r := 0; r < len(in.sources) && !standsOut; r++ {
+		if sent := &in.sources[r].entries; 3*int(sent.to-sent.from) > 2*rows {
+			return epport.OneSource
+		}
+	}
+	if in.b.cfg.Quiet {
+		return -1
 	}
 	return expert
 }

@@ -63,3 +63,5 @@ void call_done(done_call f, void *arg) { f(arg); }
 int call_load(load_call f, uintptr_t arg, const char *name, const int32_t *experts, uint32_t count) {
   return f((void *)arg, name, experts, count);
 }
+
+int call_slot(slot_call f, uintptr_t arg, uint32_t layer, uint32_t expert, uint32_t slot) { return f((void *)arg, layer, expert, slot); }

@@ -61,6 +61,9 @@ void call_attach(attach_call attach, void *arg, given *value);
 typedef int (*load_call)(void *arg, const char *name, const int32_t *experts, uint32_t count);
 int call_load(load_call f, uintptr_t arg, const char *name, const int32_t *experts, uint32_t count);
 
+typedef int (*slot_call)(void *arg, uint32_t layer, uint32_t expert, uint32_t slot);
+int call_slot(slot_call f, uintptr_t arg, uint32_t layer, uint32_t expert, uint32_t slot);
+
 typedef void (*done_call)(void *arg);
 void call_done(done_call f, void *arg);
 

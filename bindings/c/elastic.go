@@ -8,6 +8,7 @@ import "C"
 import (
 	"context"
 	"errors"
+	"fmt"
 	"math"
 	"slices"
 	"unsafe"
@@ -52,6 +53,14 @@ func elasticConfig(c *C.serry_elastic_config) (cfg elastic.Config, err error) {
 	}
 	for _, e := range optional[int32](c.loaded, int(c.loaded_count)) {
 		cfg.Loaded = append(cfg.Loaded, int(e))
+	}
+	if load, arg := c.load, C.uintptr_t(uintptr(c.load_arg)); load != nil {
+		cfg.LoadSlot = func(_ context.Context, layer, expert, slot int) error {
+			if code := C.call_slot(load, arg, C.uint32_t(layer), C.uint32_t(expert), C.uint32_t(slot)); code != 0 {
+				return fmt.Errorf("load has returned %d", code)
+			}
+			return nil
+		}
 	}
 	return cfg, nil
 }
@@ -128,6 +137,7 @@ func goElasticSync(id C.serry_elastic, status *C.serry_elastic_status, e *C.serr
 		write(status, &C.serry_elastic_status{
 			changed: flag(s.Changed), missing: C.uint32_t(s.Missing), survives_rank: flag(s.SurvivesRank), survives_host: flag(s.SurvivesHost),
 			busy: flag(s.Busy), version: C.uint64_t(s.Version), fetched_bytes: C.uint64_t(s.FetchedBytes), planned_bytes: C.uint64_t(s.PlannedBytes),
+			no_room: C.uint64_t(flag(s.NoRoom)),
 		})
 		return nil
 	})

@@ -50,6 +50,13 @@ typedef struct serry_elastic_config {
   uint64_t primary_only; /* 1: one replica of each expert gets all its rows; the same on all ranks */
   uint64_t weights_version; /* identifies the contents of the weights, for serry_elastic_rewrite; the same on all ranks */
   uint64_t avoid_slow_ranks; /* 1: most rows of a slow rank go to other replicas; the same on all ranks */
+  /* load reads an expert from storage into a free slot of all arrays of its layer, and returns 0. The library calls it for experts
+   * that no live rank holds, one at a time and on a thread of its own, while steps run. It must not call the library. It is
+   * tried again each second after a failure, or if its bytes differ from those that the ranks have served.
+   *
+   * With it, the ranks need only enough slots to hold each expert once. It is NULL on all ranks or none. */
+  int (*load)(void *arg, uint32_t layer, uint32_t expert, uint32_t slot);
+  void *load_arg; /* must stay valid until serry_elastic_close */
 } serry_elastic_config;
 
 /* The outcome of serry_elastic_sync. It is the same on all ranks, except for changed on a rank that has just joined. */
@@ -59,9 +66,10 @@ typedef struct serry_elastic_status {
   uint32_t missing; /* experts of all layers that no active rank holds */
   uint32_t survives_rank; /* 1: none would be missing after the loss of any one more rank */
   uint32_t survives_host; /* 1: or of any one host */
-  uint32_t busy; /* 1: copies are under way, and take effect in a later call */
+  uint32_t busy; /* 1: plans, loads or copies are under way, and take effect in a later call */
   uint64_t version;
   uint64_t fetched_bytes, planned_bytes; /* of all ranks together, while busy */
+  uint64_t no_room; /* 1: the active ranks have too few slots for the missing experts */
 } serry_elastic_status;
 
 /* serry_elastic_new takes over the experts of a layer from serry_ep_new. All active ranks call it, and a replacement makes the same call.
@@ -94,11 +102,12 @@ SERRY_API int serry_elastic_speeds(serry_elastic elastic, uint32_t *speeds, uint
 SERRY_API int serry_elastic_drain(serry_elastic elastic, uint32_t *done, serry_error *error);
 
 /* serry_elastic_rewrite calls write, which may put another version of the weights into the slots that serve, and must not call the library
- * for this layer. Copies of the old version are discarded. All ranks call it between the same two calls of serry_elastic_sync. */
+ * for this layer. Copies of the old version are discarded, and load must give the new one from then on. All ranks call it
+ * between the same two calls of serry_elastic_sync. It first waits for a call of load that is in progress. */
 SERRY_API int serry_elastic_rewrite(serry_elastic elastic, uint64_t weights_version, void (*write)(void *arg), void *arg,
                                     serry_error *error);
 
-/* serry_elastic_close ends the copies and gives the weights back. For ranks that go on, this one is lost. */
+/* serry_elastic_close ends the copies, waits for a call of load, and gives the weights back. For the others, this rank is lost. */
 SERRY_API int serry_elastic_close(serry_elastic elastic, serry_error *error);
 
 #ifdef __cplusplus

@@ -30,7 +30,9 @@ import (
 
 const jobRanks, jobExperts, jobTokens, jobTopK, rowTime = 6, 48, 32, 4, 500 * time.Microsecond
 
-func TestMain(m *testing.M) { harness.Main(m, map[string]harness.Program{"rank": runJobRank}) }
+func TestMain(m *testing.M) {
+	harness.Main(m, map[string]harness.Program{"rank": runJobRank, "sync": runSyncRank})
+}
 
 func need[T any](v T, err error) T {
 	if err != nil {

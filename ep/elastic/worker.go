@@ -125,8 +125,10 @@ type needs struct {
 func (w *worker) plan(compute func() ([]int, error)) (n needs) {
 	target, err := compute()
 	if err != nil { // planning fails on all ranks alike, so all keep the experts that they have
-		w.log.Warn("cannot place the experts on the remaining ranks", "error", err)
 		target = indices(w.roster[w.rank].replicas)
+	}
+	if err != nil && w.roster.totalSlots() >= w.roster[w.rank].experts { // Sync reports the lack of room
+		w.log.Warn("cannot place the experts on the remaining ranks", "error", err)
 	}
 	planned, staying := int64(0), map[int]int{}
 	for _, index := range slices.DeleteFunc(slices.Clone(target), w.store.has) {

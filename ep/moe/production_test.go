@@ -161,11 +161,11 @@ func throughLosses(t *testing.T, size int, s sizes, heartbeatLimit time.Duration
 	f.untilServing("the start")
 	_, before := f.check(false)
 
-	f.end(syscall.SIGKILL, 0, size/2+1)
+	f.end(syscall.SIGKILL, 0, size-2)
 	f.untilServing("the loss of two ranks")
 	_, after := f.check(false)
 	require.Greater(t, after, before, "experts were loaded again")
-	f.start(0, size/2+1)
+	f.start(0, size-2)
 	f.untilServing("their replacements")
 	f.end(syscall.SIGTERM, 1)
 	f.start(1)

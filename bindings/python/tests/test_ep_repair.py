@@ -1,5 +1,6 @@
 """serry.ep.Repair, serry.ep.in_blocks, and examples/torch/elastic_experts.py, which uses both."""
 
+import functools
 import os
 import pathlib
 import re
@@ -7,6 +8,7 @@ import runpy
 import signal
 import subprocess
 import sys
+import threading
 import time
 
 import pytest
@@ -344,3 +346,92 @@ def slow_and_drained(rank):
 
 def test_a_slow_rank_is_avoided_and_drained():
     ranks.run(slow_and_drained, 4)
+
+
+LAYERS, MANY = 3, 32
+
+
+def in_tight_slots(rank, folder):
+    """32 experts are in 8 * 5 slots. Each step uses all of them, and its exact sum is known."""
+    import serry
+    import torch
+
+    buffer = serry.ep.Buffer(num_experts=MANY, on_failure="rerun", strict=True)
+    layers = [torch.nn.Parameter(torch.zeros(5, 2)) for _ in range(LAYERS)]
+
+    def load(layer, expert, slot):
+        layers[layer][slot] = 100 * layer + expert + pathlib.Path(folder, "stale").exists()
+
+    def repeat(weights, rows, counts):
+        return weights.repeat_interleave(torch.tensor(counts, dtype=torch.int64), 0)
+
+    with torch.no_grad():
+        for slot, expert in enumerate([] if serry.joined().replacement else buffer.local_experts()):
+            for layer in range(LAYERS):
+                load(layer, expert, slot)
+    repair, ids, said = serry.ep.Repair(buffer, layers, load=load, rebalance_every=None), torch.arange(MANY).view(4, 8), None
+    while True:
+        serry.boundary()
+        status = repair.sync()
+        if pathlib.Path(folder, f"drain{rank}").exists() and repair.drain():
+            return serry.leave()
+        for layer in range(0 if status.missing else LAYERS):
+            weights = layers[layer].detach()[repair.select(layer)]
+            try:
+                out, _ = buffer.run(torch.ones(4, 2), ids, torch.ones(4, 8), functools.partial(repeat, weights))
+            except serry.ep.StepFailed as error:
+                assert error.reason == serry.ep.Reason.UNCOVERED
+                break
+            assert torch.equal(out[:, 0], (100.0 * layer + ids).sum(1))
+        state = "no room" if status.no_room else "missing" if status.missing else "busy" if status.busy else "serving"
+        if said != (said := f"{state} on {sum(map(bool, repair.speeds()))}"):
+            print(said, flush=True)
+        time.sleep(0.002)
+
+
+def test_load_restores_experts_in_few_slots(tmp_path):
+    with ranks.Ranks(in_tight_slots, 8, str(tmp_path), timeout=240) as job:
+        dead = []
+
+        def kill(rank):
+            job.signal(rank)
+            dead.append(rank)
+
+        job.until(lambda: "serving on 8" in job.output(7))
+        (tmp_path / "stale").touch()
+        kill(0)
+        job.until(lambda: any("in storage differs" in job.output(i) for i in range(8)), dead)
+        assert "serving on 7" not in job.output(7)
+        (tmp_path / "stale").unlink()
+        job.until(lambda: "serving on 7" in job.output(7), dead)
+        kill(1)
+        job.until(lambda: "no room on 6" in job.output(7), dead)
+        for rank in 0, 1:
+            job.add(in_tight_slots, rank, str(tmp_path), SERRY_REJOIN="1")
+        job.until(lambda: job.output(7).count("serving on 8") > 1, dead)
+        (tmp_path / "drain2").touch()
+        job.until(lambda: job.output(7).count("serving on 7") > 1, [*dead, 2])
+        for rank in range(8):
+            (tmp_path / f"drain{rank}").touch()
+        job.results(dead=dead)
+
+
+def exits_while_loading(rank):
+    import serry
+    import torch
+
+    loading = threading.Event()
+
+    def load(layer, expert, slot):
+        loading.set()
+        time.sleep(0.2)
+
+    repair = serry.ep.Repair(serry.ep.Buffer(num_experts=2), [torch.zeros(2, 4)], loaded=[], load=load)
+    while not loading.is_set():
+        status = repair.sync()
+    assert len(status) == 8 and status.missing == 2 and not status.no_room
+    globals()["kept"] = repair
+
+
+def test_a_program_may_end_during_a_load():
+    ranks.run(exits_while_loading, 1)

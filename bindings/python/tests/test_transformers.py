@@ -80,7 +80,7 @@ def test_generation_through_a_kill_and_a_replacement(kind, tmp_path):
         assert r.results(dead=[0, 1]) == [None, None, (0, 2), (0, 2)]
 
 
-def granite(rank, folder, wanted=None):
+def granite(rank, folder, wanted=None, both_holders=False):
     """In float32, where the order of a sum changes no token. Without wanted, it is the single process, and returns that."""
     import transformers
 
@@ -95,6 +95,10 @@ def granite(rank, folder, wanted=None):
     if not wanted:
         return [answer(i) for i in range(3)]
     experts = serry.transformers.parallelize(model)
+    if both_holders:
+        if rank < 2:
+            die_in(experts._state.layers[12], 3)
+        return answer(rank), len(experts.local_experts)
     if rank == 0 and not serry.joined().replacement:
         die_in(experts._state.layers[12], 3)
     with experts.serving():
@@ -114,6 +118,46 @@ def test_granite_through_a_kill_and_a_replacement(tmp_path):
         r.until(lambda: len(list(tmp_path.glob("answered*"))) == 2, dead=[0])
         r.add(granite, 0, str(tmp_path), wanted, SERRY_REJOIN="1")
         assert sum(r.results(dead=[0])[1:]) == 2 * 32
+    assert ranks.run(granite, 3, str(tmp_path), wanted, True, dead=[0, 1], **how)[2] == (wanted[2], 32)
+
+
+def reads_lost_experts(rank, folder, change):
+    """Each expert has one replica. Ranks 0 and 1 die in turn."""
+    import moe_models
+    import transformers
+
+    with serry.transformers.own_experts(1) if rank % 2 else contextlib.nullcontext():
+        model = transformers.AutoModelForCausalLM.from_pretrained(folder)
+    experts = serry.transformers.parallelize(model, replicas=1)
+    with experts.serving():
+        want = moe_models.generate(model, 0, 5)[1]
+    if change == "files" and rank == 0:
+        moe_models.make(model.config.model_type, 1).save_pretrained(folder + "/new")
+        os.replace(folder + "/new/model.safetensors", folder + "/model.safetensors")
+    elif change == "experts":
+        model.model.layers[0].mlp.experts.down_proj.data[:, 0, 0] += 1
+    experts.mean(0)
+    for victim in 0, 1:
+        if rank == victim:
+            die_in(experts._state.layers[1], 2)
+        with pytest.raises(serry.SourceLost) if change else contextlib.nullcontext():
+            assert torch.equal(moe_models.generate(model, 0, 5)[1], want)
+        if change:
+            return None
+    return experts.ranks, len(experts.local_experts)
+
+
+@pytest.mark.parametrize(("kind", "change"), [("qwen3_moe", None), ("qwen3_moe", "files"), ("mixtral", "experts"), ("gpt_oss", None)])
+def test_lost_experts_are_read_again_unless_they_have_changed(kind, change, tmp_path):
+    ranks.run(writes_checkpoint, 1, kind, str(tmp_path), **HOW)
+    results = ranks.run(reads_lost_experts, 3, str(tmp_path), change, dead=[0] if change else [0, 1], **HOW)
+    assert results[2] == (None if change else ((2,), 6))
+
+
+def writes_checkpoint(rank, kind, folder):
+    import moe_models
+
+    moe_models.make(kind).save_pretrained(folder)
 
 
 def loses_experts(rank):

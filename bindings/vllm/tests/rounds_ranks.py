@@ -19,7 +19,7 @@ from serry_vllm import _rounds
 from serry_vllm._layer import Layer
 from serry_vllm._plan import Shares
 
-LAYERS, EXPERTS, HIDDEN, RELOAD = 3, 6, 8, 7
+LAYERS, EXPERTS, HIDDEN = 3, 6, 8
 FORK = multiprocessing.get_context("fork")
 SCALES = torch.arange(1.0, 1 + LAYERS * EXPERTS).view(LAYERS, EXPERTS)
 HANGS = {"boundary": (serry, "boundary"), "sync": (serry.ep.Repair, "sync"), "layer": (Layer, "step"), "counts": (_rounds.np, "bincount")}
@@ -62,26 +62,26 @@ def main(rank, shares, rejoin, victims):
         for pid in victims if index == 1 else ():
             os.kill(pid, signal.SIGKILL)
 
-    try:
-        timeout, weights = timedelta(seconds=float(sys.argv[2])), [[w2] for w2 in tensors]
-        rounds = _rounds.Rounds(world, timeout, shares, EXPERTS, layers, weights, f"http://rank{rank}", observe)
-        if hang := sys.argv[3:]:
-            one_pass(rounds, 2)
-            if rank == 2:
-                setattr(*HANGS[hang[0]], lambda *_, **__: time.sleep(600))
-            one_pass(rounds, 2)
-            done.set()
-        elif rank == 0:
-            for tokens in range(1, 10):
-                one_pass(rounds, tokens)
-                rounds.serve()
-            rounds.run(0, *layers[0].no_tokens)  # a pass that stops early
-            one_pass(rounds, 5, kill)
-            done.set()
-        while not done.is_set():  # rank 1 always has tokens, so its replacement asks for layer 0 while rank 0 waits for layer 1
-            one_pass(rounds, 3) if rank == 1 else rounds.serve()
-    except _rounds.MustReload:
-        os._exit(RELOAD)
+    def read(index, experts):
+        return [SCALES[index][experts, None, None].expand(-1, HIDDEN, 1).contiguous()]
+
+    timeout, weights = timedelta(seconds=float(sys.argv[2])), [[w2] for w2 in tensors]
+    rounds = _rounds.Rounds(world, timeout, shares, EXPERTS, layers, weights, read, f"http://rank{rank}", observe)
+    if hang := sys.argv[3:]:
+        one_pass(rounds, 2)
+        if rank == 2:
+            setattr(*HANGS[hang[0]], lambda *_, **__: time.sleep(600))
+        one_pass(rounds, 2)
+        done.set()
+    elif rank == 0:
+        for tokens in range(1, 10):
+            one_pass(rounds, tokens)
+            rounds.serve()
+        rounds.run(0, *layers[0].no_tokens)  # a pass that stops early
+        one_pass(rounds, 5, kill)
+        done.set()
+    while not done.is_set():  # rank 1 always has tokens, so its replacement asks for layer 0 while rank 0 waits for layer 1
+        one_pass(rounds, 3) if rank == 1 else rounds.serve()
     os._exit(0)
 
 
@@ -108,9 +108,7 @@ if __name__ == "__main__":
     for process in first:
         ends(process, -signal.SIGKILL)
     assert missing_seen.wait(120)
-    second = [start(rank, forgetful) for rank in (1, 2)]
-    ends(second[0], RELOAD)
     time.sleep(0.1)
-    assert not done.is_set()
-    third = start(1, whole)
+    assert not done.is_set()  # one rank lacks the room
+    start(1, forgetful)
     ends(survivor, 0)

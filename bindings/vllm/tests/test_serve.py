@@ -56,6 +56,23 @@ def test_answers_equal_those_of_one_instance(tmp_path, architecture, mode):
         assert "differ from a single instance" not in launcher.log()
 
 
+@pytest.mark.parametrize("architecture", ["qwen3_moe", "gpt_oss"])
+def test_a_survivor_reads_lost_experts_again(tmp_path, architecture):
+    with Launcher(tmp_path / "ranks", tiny_model(tmp_path, architecture), "--ranks", 3, *EAGER, forked=True) as launcher:
+        *lost, survivor = (launcher.rank(rank) for rank in range(3))
+        assert launcher.url
+        want, begun = values(stream(survivor["url"], "short", 300)), threading.Event()
+        with ThreadPoolExecutor(1) as pool:
+            running = pool.submit(stream, survivor["url"], "short", 300, begun=begun.set)
+            assert begun.wait(60)
+            for rank in lost:
+                os.kill(rank["pid"], signal.SIGKILL)
+            assert values(running.result()) == want
+        assert "reading the lost experts" in launcher.log() and "cannot fetch an expert" not in launcher.log()
+        assert values(stream(launcher.rank(0, other_than=lost[0]["pid"])["url"], "short", 300)) == want
+        assert launcher.rank(2)["pid"] == survivor["pid"]
+
+
 def test_faults(tmp_path, qwen3):
     """One deployment meets all kinds of fault in turn, because a start takes a minute."""
     with Launcher(tmp_path, qwen3, "--ranks", 4, "--rank-timeout", "10s", *EAGER) as launcher, ThreadPoolExecutor(4) as pool:

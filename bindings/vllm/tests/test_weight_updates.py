@@ -164,5 +164,8 @@ def test_servers_that_share_experts(tmp_path):
         urls.append(launcher.rank(0, other_than=lost["pid"])["url"])  # the trainer has gone
         launcher.wait(lambda: launcher.metric("serry_vllm_active_ranks") == 3 and not launcher.metric("serry_vllm_missing_replicas"))
         updated = [answers(at) for at in urls]
-    assert updated == [reference.result()] * 3
+        for rank in [launcher.rank(rank) for rank in (0, 1)]:  # the survivor must not take their experts from the checkpoint
+            os.kill(rank["pid"], signal.SIGKILL)
+        updated.append(answers(urls[1]))
+    assert updated == [reference.result()] * 4
     assert before[0] == before[1] != updated[0]

@@ -57,7 +57,8 @@ var (
 		"Time that this process's operations have waited for the rank in the label. A wait for several ranks counts for each.", "world_rank")
 
 	Slowdown = gauge("serry_slowdown",
-		"1 for each rank that slows the job down, by cause: slow_rank, hot_expert or slow_port. Only the lowest active rank reports it.",
+		"1 for each rank that slows the job down, by cause: slow_rank, hot_expert, busy_source or slow_port. "+
+			"Only the lowest active rank reports it.",
 		"cause", "world_rank")
 
 	ExpertRows = counter("serry_ep_rows_total",

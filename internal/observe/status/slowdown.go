@@ -13,6 +13,8 @@ type Work struct {
 	Share         float64 `json:"compute_share"` // of its time, from 0 to 1
 	RowsPerSecond float64 `json:"rows_per_second"`
 	Busiest       int     `json:"busiest_expert"` // the expert that usually has the most rows, or -1
+	// OneSource says that one rank usually sends most rows, and that no expert stands out.
+	OneSource bool `json:"one_source,omitempty"`
 	// Speed is in percent of the other ranks' speed, while rows are routed around the rank. Otherwise it is 0.
 	Speed int `json:"reduced_speed,omitempty"`
 }
@@ -25,9 +27,10 @@ type Cause string
 
 // The causes.
 const (
-	SlowRank  Cause = "slow_rank"
-	HotExpert Cause = "hot_expert"
-	SlowPort  Cause = "slow_port"
+	SlowRank   Cause = "slow_rank"
+	HotExpert  Cause = "hot_expert"
+	BusySource Cause = "busy_source"
+	SlowPort   Cause = "slow_port"
 )
 
 // Slowdown is a known cause of slow steps.
@@ -45,7 +48,7 @@ const (
 	mutualShare = 1.15
 )
 
-// Slowdowns finds the slow ranks, hot experts and slow ports among the members of a world.
+// Slowdowns finds the slow ranks, hot experts, busy sources and slow ports among the members of a world.
 func Slowdowns(members []*Rank) []Slowdown {
 	return append(slowExperts(members), slowPorts(members)...)
 }
@@ -93,6 +96,9 @@ func slowExperts(members []*Rank) (found []Slowdown) {
 		case w.secondsPerRow() >= slowFactor*perRow:
 			say(SlowRank, "is slow: its experts take %.3g ms for a row, and those of other ranks %.3g ms",
 				1000*w.secondsPerRow(), 1000*perRow)
+		case w.RowsPerSecond >= hotFactor*rows && w.OneSource:
+			say(BusySource, "serves one busy rank: it gets %.1f times as many rows as other ranks, "+
+				"most of them from one rank's tokens", w.RowsPerSecond/rows)
 		case w.RowsPerSecond >= hotFactor*rows:
 			which := ""
 			if w.Busiest >= 0 {

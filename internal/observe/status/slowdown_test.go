@@ -36,6 +36,7 @@ func TestCausesAreToldApart(t *testing.T) {
 	}{
 		{late(Work{Share: 1, RowsPerSecond: 400}), "rank 4 is slow: its experts take 2.5 ms for a row"},
 		{late(Work{Share: 0.2, RowsPerSecond: 80, Speed: 20}), "rank 4 is slow: its experts run at 20%"},
+		{late(Work{Share: 0.9, RowsPerSecond: 1600, Busiest: -1, OneSource: true}), "rank 4 serves one busy rank: it gets 4.0"},
 		{late(Work{Share: 0.9, RowsPerSecond: 1600, Busiest: 7}), "rank 4 has a hot expert (expert 7): it gets 4.0"},
 		{late(healthy), "rank 4 is a straggler"},
 		{mutual(0.9), "host 10.0.0.2 (ranks 4-5) has a slow"},

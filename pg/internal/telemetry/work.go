@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/serry-project/serry/internal/base/epport"
 	"github.com/serry-project/serry/internal/observe/status"
 )
 
@@ -72,9 +73,9 @@ func (l *workLedger) advance(period int64) {
 	}
 	l.shown.Share = float64(l.busy.median(l.period, period)) / float64(waitPeriod)
 	l.shown.RowsPerSecond = float64(l.milliRows.median(l.period, period)) / 1000 / waitPeriod.Seconds()
-	l.shown.Busiest = -1
+	l.shown.Busiest, l.shown.OneSource = -1, false
 	if l.lead > 1 {
-		l.shown.Busiest = l.busiest
+		l.shown.Busiest, l.shown.OneSource = max(l.busiest, -1), l.busiest == epport.OneSource
 	}
 	l.period, l.lead = period, l.lead/2
 	l.publish(l.shown, l.expiry())

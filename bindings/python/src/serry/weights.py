@@ -508,9 +508,13 @@ class Receiver(_Node):
 
     def tensors(self, device: torch.device | str = "cpu") -> Iterator[tuple[str, torch.Tensor]]:
         """Yields a copy of each tensor of the current version, in its whole shape. Elements outside this worker's slices are not set."""
+        return self._copies(device, lambda _: True)
+
+    def _copies(self, device: torch.device | str, wanted: Callable[[str], bool]) -> Iterator[tuple[str, torch.Tensor]]:
         by_name: dict[str, list[tuple[int, dict[str, Any]]]] = {}
         for index, s in enumerate(self._describe()["slices"]):
-            by_name.setdefault(s["name"], []).append((index, s))
+            if wanted(s["name"]):
+                by_name.setdefault(s["name"], []).append((index, s))
         for name, slices in by_name.items():
             whole = torch.empty(slices[0][1]["shape"], dtype=_dtype(slices[0][1]), device=device)
             for index, s in slices:

@@ -24,6 +24,7 @@ class Hook(NamedTuple):
 _MOE = "vllm.model_executor.layers.fused_moe"
 _EXPERTS = f"{_MOE}.routed_experts:RoutedExperts"
 _QUEUES = "vllm.distributed.device_communicators.shm_broadcast"
+_LAYERWISE = "vllm.model_executor.model_loader.reload.layerwise"
 _WORKER = "vllm.v1.worker.cpu_worker:CPUWorker"
 
 LAYER = (
@@ -40,8 +41,16 @@ LAYER = (
     ),
 )
 
+_RELOAD = (
+    Hook(f"{_LAYERWISE}:make_online_process_loader", "layer param_name"),
+    Hook(f"{_LAYERWISE}:_layerwise_process", "layer info"),
+    Hook(f"{_LAYERWISE}:_place_kernel_tensors", "layer info", "kernel_tensors"),
+)
+
 SERVER = (
     *LAYER,
+    *_RELOAD,
+    Hook("vllm.model_executor.model_loader.reload.meta:materialize_layer", "layer info"),
     Hook("vllm.entrypoints.cli.serve:ServeSubcommand.subparser_init", "self subparsers"),
     Hook("vllm.model_executor.model_loader.base_loader:BaseModelLoader.load_model", "self", "load_weights"),
     Hook("vllm.v1.executor.multiproc_executor:WorkerProc.worker_busy_loop", "self", "rpc_broadcast_mq dequeue"),
@@ -56,12 +65,8 @@ SERVER = (
 SPINNING = Hook(f"{_QUEUES}:SpinCondition.__init__", "self is_reader context notify_address busy_loop_s")
 LOGPROBS = Hook("vllm.v1.sample.sampler:Sampler.gather_logprobs", "logprobs num_logprobs token_ids")
 
-_LAYERWISE = "vllm.model_executor.model_loader.reload.layerwise"
-
 WEIGHTS = (
-    Hook(f"{_LAYERWISE}:make_online_process_loader", "layer param_name"),
-    Hook(f"{_LAYERWISE}:_layerwise_process", "layer info"),
-    Hook(f"{_LAYERWISE}:_place_kernel_tensors", "layer info", "kernel_tensors"),
+    *_RELOAD,
     Hook("vllm.v1.engine.core:EngineCore._reset_caches", "self", "reset_prefix_cache"),
     Hook("vllm.v1.engine.core:EngineCoreProc._process_engine_step", "self"),
     Hook("vllm.v1.worker.gpu_worker:Worker._start_weight_update", "self", "_weight_update_active"),

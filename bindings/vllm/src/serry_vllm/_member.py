@@ -115,9 +115,8 @@ class Member:
         url = f"http://{self._host()}:{s.port}"
         try:
             identity = instance.identity if instance else 0
-            rounds = Rounds(
-                self._world, timedelta(seconds=s.rank_timeout), s.shares, experts, layers, weights, url, self._observe, identity
-            )
+            timeout, read = timedelta(seconds=s.rank_timeout), functools.partial(self._read_experts, worker)
+            rounds = Rounds(self._world, timeout, s.shares, experts, layers, weights, read, url, self._observe, identity)
             self.report(stage="starting its API server", url=url)
             rounds.serve()
         except ValueError as error:
@@ -129,6 +128,14 @@ class Member:
             backend.switch = functools.partial(instance.switch, rounds, self._ending_rank_on_error, reload)
             instance.remember()
         return rounds
+
+    def _read_experts(self, worker: Any, index: int, experts: list[int]) -> list[torch.Tensor]:
+        """Takes them from the last weight update, or else from the checkpoint."""
+        from ._reload import read_experts
+
+        backend, module = worker.weight_transfer_engine, list(_experts.layers.values())[index]
+        receiver = backend.receiver if backend and backend.origin else None
+        return read_experts(worker.get_model(), worker.vllm_config, module, experts, receiver, self._beat)
 
     def _host(self) -> str:
         """Returns the address at which the proxies reach this rank."""

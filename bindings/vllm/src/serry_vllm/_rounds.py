@@ -25,13 +25,10 @@ from serry.ep import _world
 from . import _balance
 from ._layer import Layer
 from ._plan import PAUSE, Shares
+from ._restore import Read, Restorer
 from ._state import Coverage
 
 _URL_BYTES = 96
-
-
-class MustReload(Exception):
-    """This rank must restart, because it is the one that reads a missing expert from the checkpoint."""
 
 
 class _SlotBuffer(serry.ep.Buffer):
@@ -65,6 +62,7 @@ class Rounds:
         world: a serry backend that goes on after a loss.
         timeout: how late a rank may be. The world's own timeout is far longer, because it also covers the start.
         weights: for each layer, tensors [slots, ...] whose first slots hold this rank's share.
+        read: prepares experts that no rank holds.
         url: of this rank's server.
         observe: is called in each round, with the new coverage if that has changed.
         weights_version: identifies the contents of the weights.
@@ -78,6 +76,7 @@ class Rounds:
         experts: int,
         layers: Sequence[Layer],
         weights: Sequence[Sequence[torch.Tensor]],
+        read: Read,
         url: str,
         observe: Callable[[Coverage | None], None],
         weights_version: int = 0,
@@ -87,6 +86,7 @@ class Rounds:
         self._slots = shares.slots(experts)
         self._buffer = _SlotBuffer(self._group, num_experts=shares.ranks * self._slots, on_failure="rerun", strict=True)
         self._placement = serry.ep.Buffer(self._group, num_experts=experts)  # only for the repair: it moves no rows
+        self._restorer = Restorer(weights, read, 2 * timeout.total_seconds())
         self._repair = serry.ep.Repair(
             self._placement,
             weights,
@@ -95,8 +95,10 @@ class Rounds:
             rebalance_every=None,
             weights_version=weights_version,
             avoid_slow_ranks=True,
+            load=self._restorer.load,
         )
         self._replicas: list[_Replicas] = []  # by layer; empty while experts are missing
+        self._missing: list[tuple[int, int]] = []  # layers and experts
         self._version = 0
         self._vote, self._votes = 0, [0, 0]  # this rank's, and the lowest and highest of the last round
         self._next = len(layers)  # the layer that the ranks run next; after the last one, the round is over
@@ -135,7 +137,8 @@ class Rounds:
     def rewrite(self, weights_version: int, write: Callable[[list[list[int]]], None]) -> None:
         """Lets write change the weights, on all ranks after the same meet. It gets the expert in each slot of each layer, or -1."""
         experts = [self._held(index) for index in range(len(self._layers))]
-        self._repair.rewrite(weights_version, lambda: write(experts))
+        with self._restorer.paused():
+            self._repair.rewrite(weights_version, lambda: write(experts))
 
     def _held(self, index: int) -> list[int]:
         """Returns the expert in each of this rank's slots of a layer, or -1."""
@@ -164,6 +167,7 @@ class Rounds:
         status = self._repair.sync()
         changed, self._version = status.version != self._version, status.version
         self._observe(self._exchange() if changed else None)
+        self._restorer.answer(self._missing)
         if not self._replicas:
             return False
         least = torch.tensor([wanted, self._vote, -self._vote], dtype=torch.int64)
@@ -184,9 +188,6 @@ class Rounds:
         speeds = self._repair.speeds()
         replicas = [_Replicas(layer, self._experts, speeds) for layer in held]
         missing = [(index, e) for index, layer in enumerate(replicas) for e, holders in enumerate(layer.holders) if not holders]
-        # A replacement brings only its own share, which lacks the experts that had moved to its predecessor.
-        if missing and all(urls) and self._shares.holders(missing[0][1])[0] == self._buffer.rank:
-            raise MustReload(f"no rank has expert {missing[0][1]} of layer {missing[0][0]}; restarting to load it")
-        self._replicas = [] if missing else replicas
+        self._replicas, self._missing = [] if missing else replicas, missing
         lacking = sum(max(0, self._shares.replicas - len(holders)) for layer in replicas for holders in layer.holders)
         return Coverage(urls, len(missing), lacking, now, layers)

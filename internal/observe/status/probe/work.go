@@ -7,6 +7,7 @@ import (
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/base/codec"
+	"github.com/serry-project/serry/internal/base/epport"
 	"github.com/serry-project/serry/internal/observe/status"
 )
 
@@ -20,16 +21,23 @@ const (
 func EncodeWork(e *codec.Encoder, w status.Work) {
 	e.U64(uint64(math.Round(w.Share * 1e9)))
 	e.U64(uint64(math.Round(w.RowsPerSecond * 1e3)))
+	if w.OneSource {
+		w.Busiest = epport.OneSource
+	}
 	e.U32(uint32(w.Busiest))
 	e.U8(uint8(w.Speed))
 }
 
 // DecodeWork undoes EncodeWork.
 func DecodeWork(d *codec.Decoder) status.Work {
-	return status.Work{
+	w := status.Work{
 		Share: float64(d.U64()) / 1e9, RowsPerSecond: float64(d.U64()) / 1e3,
 		Busiest: int(int32(d.U32())), Speed: int(d.U8()),
 	}
+	if w.OneSource = w.Busiest == epport.OneSource; w.OneSource {
+		w.Busiest = -1
+	}
+	return w
 }
 
 // Work publishes w, which is valid until a time on the process's clock. Calls must not overlap.

@@ -8,6 +8,7 @@ import functools
 import itertools
 import os
 import sys
+import threading
 import weakref
 from collections.abc import Callable, Sequence
 from ctypes import POINTER, c_char_p, c_int, c_int32, c_int64, c_uint32, c_uint64, c_void_p
@@ -17,7 +18,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.distributed import DistBackendError
 
-from . import _abi, _checks
+from . import _abi, _checks, _loader
 from ._base import BufferBase
 from ._channel import Layers
 from ._errors import Deadlock, reason
@@ -39,13 +40,15 @@ class _Config(_abi._Sized):
         ("format", c_char_p),
         ("bytes_per_second", c_int64),
         *_abi._fields(c_uint64, "primary_only weights_version avoid_slow_ranks"),
+        ("load", _loader.Function),
+        ("load_arg", c_void_p),
     ]
 
 
 class _Status(_abi._Sized):
     _fields_ = [
         *_abi._fields(c_uint32, "changed missing survives_rank survives_host busy"),
-        *_abi._fields(c_uint64, "version fetched_bytes planned_bytes"),
+        *_abi._fields(c_uint64, "version fetched_bytes planned_bytes no_room"),
     ]
 
 
@@ -73,7 +76,10 @@ class NoRoom(RuntimeError):
 
 
 class RepairStatus(NamedTuple):
-    """The outcome of :meth:`Repair.sync`. It is equal on all ranks, except for changed on a rank that has just joined."""
+    """The outcome of :meth:`Repair.sync`. It is equal on all ranks, except for changed on a rank that has just joined.
+
+    Its attribute no_room says that the active ranks have too few slots for the missing experts. That is not a part of the tuple.
+    """
 
     version: int
     """Counts the placements."""
@@ -86,9 +92,20 @@ class RepairStatus(NamedTuple):
     survives_host: bool
     """The same for any one host."""
     busy: bool
-    """Copies are under way. They take effect in a later sync, so go on calling it, also without steps."""
+    """Plans, loads or copies are under way. They take effect in a later sync, so go on calling it, also without steps."""
     fetched_bytes: int
     planned_bytes: int
+
+    @property
+    def no_room(self) -> bool:
+        return isinstance(self, _StatusWithoutRoom)
+
+
+class _StatusWithoutRoom(RepairStatus):
+    """Programs unpack a RepairStatus, so it cannot get another field."""
+
+    def __repr__(self) -> str:
+        return repr(RepairStatus(*self)).removesuffix(")") + ", no_room=True)"
 
 
 @dataclass
@@ -119,9 +136,14 @@ class Repair:
             for each expert, but replicas then share no load. It must be equal on all ranks.
         weights_version: identifies the contents of the weights, for :meth:`rewrite`. It must be equal on all ranks.
         avoid_slow_ranks: most rows of a slow rank go to other replicas. It must be equal on all ranks.
+        load: load(layer, expert, slot) reads an expert from storage into that slot of the layer's tensors. It is called for experts
+            that no live rank holds, on another thread and while steps run, and must not use serry. With it, the ranks need only
+            enough slots to hold each expert once. Weights that differ from those that the ranks have served are not used.
+            All ranks give one, or none.
     """
 
     _handle, _synced = 0, False
+    _loading: _loader.Loader | None = None
 
     def __init__(
         self,
@@ -135,6 +157,7 @@ class Repair:
         primary_only: bool = False,
         weights_version: int = 0,
         avoid_slow_ranks: bool = False,
+        load: Callable[[int, int, int], object] | None = None,
     ) -> None:
         self._buffer, self._channel, self._pid = buffer, buffer._channel, os.getpid()
         self._status, self._layers = _Status(), list[_Layer]()
@@ -152,6 +175,9 @@ class Repair:
                 config = _configure(tensors, buffer.num_experts, held)
                 config.replicas = _checks.number("replicas", replicas, 2, 1024)
                 config.bytes_per_second = _checks.number("bytes_per_second", bytes_per_second, 1, 1 << 62)
+                if load is not None:
+                    self._loading = _loader.Loader(load, weakref.WeakMethod(self._drop))
+                    config.load = self._loading.function
                 config.primary_only = bool(primary_only)
                 config.avoid_slow_ranks = bool(avoid_slow_ranks)
                 config.weights_version = _checks.number("weights_version", weights_version, 0, (1 << 64) - 1)
@@ -206,7 +232,8 @@ class Repair:
             self._unselect()
             self._buffer.group_size = self._channel.backend.ranks
         flags = bool(s.survives_rank), bool(s.survives_host), bool(s.busy)
-        return RepairStatus(s.version, bool(s.changed), s.missing, *flags, s.fetched_bytes, s.planned_bytes)
+        kind = _StatusWithoutRoom if s.no_room else RepairStatus
+        return kind(s.version, bool(s.changed), s.missing, *flags, s.fetched_bytes, s.planned_bytes)
 
     def select(self, layer: int = 0) -> list[int]:
         """Makes the buffer's next dispatches those of a layer, and returns the slot of each of buffer.local_experts(). It is local.
@@ -254,7 +281,7 @@ class Repair:
         """Calls write, which puts another version of the weights into the slots that :meth:`select` gave. It must not use this object.
 
         All ranks call it between the same two steps, and then :meth:`sync`. Copies of the old version are discarded, and a replacement
-        with another version is refused. If write raises an exception, this rank becomes a lost rank.
+        with another version is refused. From then on, load must give the new version. If write raises an exception, this rank becomes a lost rank.
         """
         version, errors = _checks.number("serry.ep: weights_version", weights_version, 0, (1 << 64) - 1), list[BaseException]()
 
@@ -273,7 +300,9 @@ class Repair:
 
     def close(self) -> None:
         """Ends the copies and gives the weights back, as dropping this object does. For ranks that go on, this one is a lost rank."""
-        if self._handle:
+        if self._handle and self._loading and self._loading.is_caller():  # closing waits for this call of load
+            threading.Thread(target=self._drop).start()
+        elif self._handle:
             placed, handle, self._handle = bool(self._status.version), self._handle, 0
             try:
                 self._unselect()
@@ -339,7 +368,7 @@ def _configure(layers: list[list[torch.Tensor]], experts: int, loaded: Any) -> _
     if len(set(ids)) != len(ids):
         raise ValueError(f"loaded must name each expert once, but is {ids}")
     if len(ids) > slots:
-        raise ValueError(f"weights has {slots} slots, but this rank holds {len(ids)} experts: give it 2 * experts / (ranks - 1) slots")
+        raise ValueError(f"weights has {slots} slots, but this rank holds {len(ids)} experts: add slots, or use fewer replicas")
     arrays = [_Array(t.data_ptr(), t.nbytes // slots) for layer in layers for t in layer]
     config = _Config(layers=len(layers), experts=experts, slots=slots, arrays=len(layers[0]), loaded_count=len(ids))
     config.weights, config.loaded = (_Array * len(arrays))(*arrays), (c_int32 * len(ids))(*ids)

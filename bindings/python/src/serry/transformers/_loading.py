@@ -1,9 +1,11 @@
-"""Makes from_pretrained read only the experts that this rank will hold."""
+"""Makes from_pretrained read only some experts: those that this rank will hold, or those that have been lost."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+import copy
+import functools
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn
 
 import torch
@@ -22,8 +24,6 @@ def own_experts(replicas: int = 2) -> Iterator[None]:
 
     It waits for no other rank. Without a default group, it takes this rank from the variables RANK and WORLD_SIZE.
     """
-    from transformers import modeling_utils
-
     replicas = _checks.number("serry.transformers: replicas", replicas, 1)
     try:
         rank, size = (
@@ -31,26 +31,51 @@ def own_experts(replicas: int = 2) -> Iterator[None]:
         )
     except ValueError:
         raise RuntimeError("serry.transformers: own_experts needs a default group, or RANK and WORLD_SIZE as serry run sets them") from None
-    plain = modeling_utils.convert_and_load_state_dict_in_model
 
-    def load(model: Any, state_dict: dict[str, Any], load_config: Any, **options: Any) -> Any:
+    def load(plain: Callable[..., Any], model: Any, state_dict: dict[str, Any], load_config: Any, **options: Any) -> Any:
         if load_config.hf_quantizer is not None:
             raise ValueError("serry.transformers: own_experts cannot load a quantized model; load it whole")
         layers = layers_of(model)
-        count = layers[0].experts
-        mine = _placement.place(count, size, replicas, dict.fromkeys(range(size), 0))[rank] or [0]
-        names = {name for name, _ in named_experts(model, layers)}
+        mine = _placement.place(layers[0].experts, size, replicas, dict.fromkeys(range(size), 0))[rank] or [0]
+        experts, others = _narrow(model, state_dict, load_config, mine)
         for layer in layers:
-            for tensor in layer.tensors():
-                replace_data(tensor, tensor.data[: len(mine)])
-            layer.hold(mine)
             layer.module.forward = _refuse
         for part in _saving.parts_with(model, "save_pretrained"):
             part.save_pretrained = _saving.refuse
-        selected = _select(model, state_dict, load_config, names, count, mine)
-        return plain(model=model, state_dict=selected, load_config=load_config, **options)
+        return plain(model=model, state_dict=others | experts, load_config=load_config, **options)
 
-    modeling_utils.convert_and_load_state_dict_in_model = load
+    with _converting_with(load):
+        yield
+
+
+class _Read(Exception):
+    """Ends from_pretrained before it makes up the weights that it has not read."""
+
+
+def read_experts(pretrained: Any, experts: Sequence[int]) -> list[list[torch.Tensor]]:
+    """Reads some experts from the files of a model. It returns each layer's tensors, with a row for each of them."""
+    found: list[list[torch.Tensor]] = []
+
+    def load(plain: Callable[..., Any], model: Any, state_dict: dict[str, Any], load_config: Any, **options: Any) -> NoReturn:
+        if load_config.hf_quantizer is not None:
+            raise ValueError("the model is quantized")
+        plain(model=model, state_dict=_narrow(model, state_dict, load_config, experts)[0], load_config=load_config, **options)
+        found.extend([t.detach() for t in layer.tensors()] for layer in layers_of(model))
+        raise _Read
+
+    config, dtype = copy.deepcopy(pretrained.config), layers_of(pretrained)[0].tensors()[0].dtype
+    with _converting_with(load), contextlib.suppress(_Read):
+        type(pretrained).from_pretrained(pretrained.name_or_path, config=config, dtype=dtype, local_files_only=True)
+    return found
+
+
+@contextlib.contextmanager
+def _converting_with(load: Callable[..., Any]) -> Iterator[None]:
+    """Replaces the function with which from_pretrained puts a checkpoint into a model. load also gets that function."""
+    from transformers import modeling_utils
+
+    plain = modeling_utils.convert_and_load_state_dict_in_model
+    modeling_utils.convert_and_load_state_dict_in_model = functools.partial(load, plain)
     try:
         yield
     finally:
@@ -61,10 +86,19 @@ def _refuse(*_: Any, **__: Any) -> NoReturn:
     raise RuntimeError("serry.transformers: this rank has loaded only its own experts; call serry.transformers.parallelize(model)")
 
 
-def _select(model: Any, checkpoint: dict[str, Any], config: Any, names: set[str], count: int, mine: Sequence[int]) -> dict[str, Any]:
-    """Returns a checkpoint's entries without the other ranks' experts. A tensor has one entry, or one for each expert."""
+def _narrow(model: Any, checkpoint: dict[str, Any], config: Any, mine: Sequence[int]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Leaves a model room for only some experts. It returns the checkpoint's entries for those, and those of all other weights.
+
+    A tensor of experts has one entry, or one for each expert.
+    """
     from transformers import core_model_loading as loading
 
+    layers = layers_of(model)
+    names, count, others = {name for name, _ in named_experts(model, layers)}, layers[0].experts, {}
+    for layer in layers:
+        for tensor in layer.tensors():
+            replace_data(tensor, tensor.data[: len(mine)])
+        layer.hold(mine)
     kinds = loading.WeightRenaming, loading.WeightConverter
     renamings, converters = ([rule for rule in config.weight_mapping or () if isinstance(rule, kind)] for kind in kinds)
     targets, selected, seen = model.state_dict(), {}, dict[tuple[str, Any], int]()
@@ -72,14 +106,14 @@ def _select(model: Any, checkpoint: dict[str, Any], config: Any, names: set[str]
         target, pattern = loading.rename_source_key(key, renamings, converters, model.base_model_prefix, targets)
         target, source = key if target not in targets else target, checkpoint[key]
         if target not in names:
-            selected[key] = source
+            others[key] = source
         elif len(source.shape if isinstance(source, torch.Tensor) else source.get_shape()) == targets[target].dim():
             selected[key] = _Rows(source, mine)
         else:
             seen[target, pattern] = index = seen.get((target, pattern), -1) + 1
             if index % count in mine:
                 selected[key] = source
-    return selected
+    return selected, others
 
 
 class _Rows:

@@ -7,6 +7,7 @@ together with their optimizer state.
 from __future__ import annotations
 
 import contextlib
+import logging
 import socket
 import zlib
 from collections.abc import Iterator, Sequence
@@ -15,10 +16,13 @@ from typing import NamedTuple
 import torch
 
 from . import _filling, _placement
+from ._checkpoint import Checkpoint, Rows
 from ._layer import replace_data, stack
 from ._placement import Holdings
 from ._state import State, fingerprint
 from ._team import Team
+
+_log = logging.getLogger("serry.transformers")
 
 
 class Options(NamedTuple):
@@ -53,9 +57,10 @@ class Repairer:
         self._current = False
         self._loaded = set(state.layers[0].held)  # until then, the rows that came from the program's files
         self._weights: int | None = None
+        self._checkpoint = Checkpoint(state, is_founder=not replacement)
         self.placement: Holdings = {}
         self.missing: list[int] = []
-        """The experts for which the last repair found no holder. It has then changed nothing."""
+        """The experts for which the last repair found no holder, and which it could not read again. It has then changed nothing."""
         self.others_train = False
         """This is a replacement, and it has joined ranks that train the model."""
         self.provisional = False
@@ -89,22 +94,39 @@ class Repairer:
         reports, held = self._exchange(in_loop)
         have = _usable(reports, held)
         self.missing = sorted(set(range(state.layers[0].experts)).difference(*have.values()))
-        if self.missing:
-            return
         source = next((rank for rank, report in reports.items() if report.current), None)
-        newcomers, early = [rank for rank, report in reports.items() if not report.current], []
+        newcomers = [rank for rank, report in reports.items() if not report.current]
+        early = [rank for rank in newcomers if source is not None and _is_early(reports[rank], reports[source])]
+        early = [rank for rank in early if not have[rank]]
+        want = self._place(reports)
+        if early:
+            want = {**want, **self._place({rank: reports[rank] for rank in reports if rank not in early})}
         with self._writing():
+            if (reread := self._read_missing(reports, want[team.rank])) is None:
+                return
+            have = {rank: [*have[rank], *set(self.missing).intersection(want[rank])] for rank in have}
+            self.missing = []
             if source is not None and newcomers:
                 _filling.fill(team, state, self._options._asdict(), source, newcomers)
-                early = [
-                    rank for rank in newcomers if _is_early(reports[rank], reports[source]) and not have[rank]
-                ]
-            want = self._place(reports)
-            if early:
-                want = {**want, **self._place({rank: reports[rank] for rank in reports if rank not in early})}
-            self._move(_placement.copies(have, want), want[team.rank])
+            self._move(_placement.copies(have, want), want[team.rank], reread)
         self.placement, self.provisional = want, team.rank in early
         self._current, self._loaded = not self.provisional, set()
+
+    def _read_missing(self, reports: dict[int, _Report], mine: Sequence[int]) -> Rows | None:
+        """Reads this rank's part of the missing experts from the model's files. It returns None unless all ranks can."""
+        if not self.missing:
+            return {}
+        was_changed = any(report.trains or report.loads for report in reports.values() if report.current)
+        if was_changed or not self._checkpoint.covers(self.missing):
+            return None
+        rows = None
+        try:
+            if self._current:
+                self._checkpoint.check_unchanged()
+            rows = self._checkpoint.read([expert for expert in mine if expert in self.missing])
+        except Exception as error:
+            _log.warning("serry.transformers: rank %d cannot read the lost experts again: %s", self._team.rank, error)
+        return rows if self._team.agrees(rows is None) else None
 
     @contextlib.contextmanager
     def _writing(self) -> Iterator[None]:
@@ -120,15 +142,16 @@ class Repairer:
         )
         progress = state.trains, in_loop, bool(state.kept), self._weights or 0, layer.loads
         own = _Report(self._current, self._replacement, *progress, host, *self._options)
-        table = team.gather([*own, *map(held.__contains__, range(layer.experts))])
+        table = team.gather([*own, *map(held.__contains__, range(layer.experts)), *self._checkpoint.checksums])
         reports = {rank: _Report(*table[rank][: len(own)]) for rank in team.ranks}
-        return reports, {rank: [e for e, has in enumerate(table[rank][len(own) :]) if has] for rank in reports}
+        self._checkpoint.learn(table[rank][-layer.experts :] for rank in reports)
+        return reports, {rank: [e for e in range(layer.experts) if table[rank][len(own) + e]] for rank in reports}
 
     def _place(self, reports: dict[int, _Report]) -> Holdings:
         hosts = {rank: report.host for rank, report in reports.items()}
         return _placement.place(self._state.layers[0].experts, self._team.size, self._options.replicas, hosts)
 
-    def _move(self, plan: dict[tuple[int, int], list[int]], mine: Sequence[int]) -> None:
+    def _move(self, plan: dict[tuple[int, int], list[int]], mine: Sequence[int], reread: Rows) -> None:
         team, state, held = self._team, self._state, self._state.layers[0].held
         tensors = [
             t for weights in state.inventory.experts().values() for t in (weights, *state.moments(weights))
@@ -136,10 +159,10 @@ class Repairer:
         fetched = [
             team.copy(t, held, plan) if plan else dict(zip(held, t.detach(), strict=False)) for t in tensors
         ]
-        changes = list(held) != mine or any(destination == team.rank for _, destination in plan)
+        changes = list(held) != mine or bool(reread) or any(destination == team.rank for _, destination in plan)
         while changes and tensors:  # one at a time, so that only one tensor exists twice
             tensor = tensors.pop()
-            replace_data(tensor, stack(fetched.pop(), mine, tensor))
+            replace_data(tensor, stack(fetched.pop() | reread.pop(tensor, {}), mine, tensor))
         self._hold(mine)
 
     def _hold(self, experts: Sequence[int]) -> None:

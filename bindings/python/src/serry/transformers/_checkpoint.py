@@ -1,0 +1,74 @@
+"""Reads experts that have lost all replicas from the model's files, if those still have the weights that were served."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import torch
+
+from . import _loading
+from ._state import State, fingerprint
+
+Rows = dict[torch.Tensor, dict[int, torch.Tensor]]
+"""For each tensor of experts in the model, the row of each expert that has been read."""
+
+
+class Checkpoint:
+    """The files of a model, and the checksums that its experts had at the start. The checksums outlive the experts' holders."""
+
+    def __init__(self, state: State, is_founder: bool) -> None:
+        self._state = state
+        self.checksums = [0] * state.layers[0].experts
+        """0 is unknown."""
+        if is_founder and self._pretrained() is not None:
+            for expert, checksum in self._held():
+                self.checksums[expert] = checksum
+
+    def learn(self, checksums: Iterable[Sequence[int]]) -> None:
+        """Takes each expert's checksum from the first rank that knows it."""
+        self.checksums = [next(filter(None, column), 0) for column in zip(*checksums, strict=True)] or self.checksums
+
+    def covers(self, experts: Sequence[int]) -> bool:
+        return all(self.checksums[expert] for expert in experts)
+
+    def check_unchanged(self) -> None:
+        """Raises ValueError if this rank's experts have changed since the start. The lost ones most likely had too."""
+        if any(checksum != self.checksums[expert] for expert, checksum in self._held()):
+            raise ValueError("the experts have changed since parallelize")
+
+    def read(self, experts: Sequence[int]) -> Rows:
+        """Raises an error unless the files have those experts as they were at the start."""
+        if not experts:
+            return {}
+        if (pretrained := self._pretrained()) is None:
+            raise ValueError("this rank's model has not come from from_pretrained")
+        found = [t for tensors in _loading.read_experts(pretrained, experts) for t in tensors]
+        pairs = zip(self._tensors(), found, strict=True)
+        rows = {own: dict(zip(experts, t.to(own.device, own.dtype), strict=True)) for own, t in pairs}
+        for expert in experts:
+            if _checksum([by_expert[expert] for by_expert in rows.values()]) != self.checksums[expert]:
+                raise ValueError(f"expert {expert} in {pretrained.name_or_path} differs from the one that was served")
+        return rows
+
+    def _pretrained(self) -> Any:
+        """Returns the model of transformers, inside any wrappers, if it has files."""
+        parts = (part for part in self._state.model.modules() if "name_or_path" in vars(part))
+        return next((part for part in parts if part.name_or_path), None)
+
+    def _tensors(self) -> list[torch.Tensor]:
+        return [t for layer in self._state.layers for t in layer.tensors()]
+
+    def _held(self) -> list[tuple[int, int]]:
+        tensors = [t.detach() for t in self._tensors()]
+        return [(expert, _checksum([t[row] for t in tensors])) for row, expert in enumerate(self._state.layers[0].held)]
+
+
+def _checksum(rows: list[torch.Tensor]) -> int:
+    """Is never 0. It adds up all bytes on their own device, which is fast, and a sample of them covers their order."""
+    data = [row.contiguous().view(-1).view(torch.uint8) for row in rows]
+    aligned = (b.clone() if b.storage_offset() % 8 else b for b in data)
+    words = (b if len(b) % 8 else b.view(torch.int64) for b in aligned)
+    sums = torch.stack([w.sum() for w in words])
+    return 1 + zlib.crc32(sums.cpu().numpy().tobytes(), fingerprint(data))

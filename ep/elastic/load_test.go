@@ -1,0 +1,194 @@
+package elastic
+
+import (
+	"context"
+	"log/slog"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/serry-project/serry/internal/testing/long"
+	"github.com/serry-project/serry/pg"
+	"github.com/serry-project/serry/rendezvous"
+)
+
+// tight is three ranks with two slots each, and four experts. The weights of expert e are the byte 10*version + e.
+// The test makes all calls, so it knows in which Sync something happens.
+type tight struct {
+	*testing.T
+	store   rendezvous.Store
+	ranks   map[int]*tightRank
+	version uint64
+	stored  atomic.Int64 // the version in storage
+	loads   atomic.Int64
+}
+
+type tightRank struct {
+	*Manager
+	world *pg.World
+	slots []byte
+}
+
+func newTight(t *testing.T) *tight {
+	c := &tight{T: t, store: rendezvous.NewMem(), ranks: map[int]*tightRank{0: {}, 1: {}, 2: {}}}
+	require.NoError(t, c.all(func(rank int, x *tightRank) error {
+		return c.open(x, rank, false, [][]int{{0, 1}, {2, 3}, {0, 2}}[rank])
+	}))
+	t.Cleanup(func() {
+		for rank := range c.ranks {
+			c.kill(rank)
+		}
+	})
+	c.until(func(s Status) bool { return !s.Busy })
+	return c
+}
+
+func (c *tight) open(x *tightRank, rank int, rejoin bool, loaded []int) (err error) {
+	x.slots = make([]byte, 2)
+	load := func(_ context.Context, _, expert, slot int) error {
+		x.slots[slot] = byte(10*int(c.stored.Load()) + expert)
+		c.loads.Add(1)
+		return nil
+	}
+	for slot, expert := range loaded {
+		_ = load(c.Context(), 0, expert, slot)
+	}
+	cfg := pg.Config{Rank: rank, Size: 3, Store: c.store, Rejoin: rejoin, Options: pg.Options{Timeout: limit}}
+	if x.world, err = pg.Join(c.Context(), cfg); err != nil {
+		return err
+	}
+	x.Manager, err = New(c.Context(), x.world.Group, Config{
+		Layers: 1, Experts: 4, Slots: 2, Arrays: [][][]byte{{x.slots}}, Loaded: loaded, LoadSlot: load,
+		WeightsVersion: c.version, RebalanceEvery: -1, Log: slog.New(slog.DiscardHandler),
+	})
+	return err
+}
+
+func (c *tight) all(f func(rank int, x *tightRank) error) error {
+	var g errgroup.Group
+	for rank, x := range c.ranks {
+		g.Go(func() error { return f(rank, x) })
+	}
+	return g.Wait()
+}
+
+func (c *tight) kill(rank int) {
+	_ = c.ranks[rank].world.Close()
+	_ = c.ranks[rank].Close()
+	delete(c.ranks, rank)
+}
+
+// sync also checks that every expert in service has the present version.
+func (c *tight) sync() (last Status) {
+	require.NoError(c, c.all(func(_ int, x *tightRank) error {
+		_, err := x.Sync(c.Context())
+		return err
+	}))
+	for _, x := range c.ranks {
+		last = x.status
+		for expert := range 4 {
+			if slot := x.Slot(0, expert); slot >= 0 {
+				require.EqualValues(c, 10*int(c.version)+expert, x.slots[slot])
+			}
+		}
+	}
+	return last
+}
+
+func (c *tight) until(ok func(Status) bool) {
+	for began := time.Now(); !ok(c.sync()); time.Sleep(time.Millisecond) {
+		require.Less(c, time.Since(began), limit)
+	}
+}
+
+// replace returns the error of the replacement's first Sync.
+func (c *tight) replace(rank int, loaded []int) error {
+	x, result := &tightRank{}, make(chan error, 1)
+	go func() {
+		err := c.open(x, rank, true, loaded)
+		if err == nil {
+			if _, err = x.Sync(c.Context()); err != nil {
+				_, _ = x.world.Close(), x.Close()
+			}
+		}
+		result <- err
+	}()
+	require.NoError(c, c.all(func(_ int, other *tightRank) (err error) {
+		for passed := (pg.Passed{}); len(passed.Joined) == 0 && err == nil; time.Sleep(time.Millisecond) {
+			if passed, err = other.world.Boundary(c.Context(), nil); err == nil {
+				_, err = other.Sync(c.Context())
+			}
+		}
+		return err
+	}))
+	err := <-result
+	if err == nil {
+		c.ranks[rank] = x
+	}
+	return err
+}
+
+func (c *tight) rewrite() {
+	c.version++
+	require.NoError(c, c.all(func(_ int, x *tightRank) error {
+		return x.Rewrite(c.version, func() error {
+			x.slots[0], x.slots[1] = x.slots[0]+10, x.slots[1]+10
+			return nil
+		})
+	}))
+}
+
+// requireRefusal waits for two attempts to load, and then brings the storage up to date.
+func (c *tight) requireRefusal() {
+	from := c.loads.Load()
+	c.until(func(s Status) bool {
+		require.Positive(c, s.Missing)
+		return c.loads.Load() > from+2
+	})
+	c.stored.Store(int64(c.version))
+	c.until(func(s Status) bool { return s.Missing == 0 })
+}
+
+func TestChecksumsFollowRewrite(t *testing.T) {
+	long.Slow(t)
+	t.Parallel()
+	for _, published := range []bool{true, false} {
+		c := newTight(t)
+		c.rewrite()
+		if published { // otherwise the survivors never learn the new checksums of rank 1
+			c.sync()
+		}
+		c.kill(1)
+		c.requireRefusal()
+	}
+}
+
+func TestChecksumsReachJoiners(t *testing.T) {
+	long.Slow(t)
+	t.Parallel()
+	c := newTight(t)
+	c.stored.Store(7)
+	c.kill(0)
+	c.kill(1)
+	require.Equal(t, Status{Missing: 2, NoRoom: true, Busy: true, Changed: true, Version: c.ranks[2].status.Version + 1}, c.sync())
+	require.ErrorContains(t, c.replace(0, []int{1}), "different weights for expert 1 of layer 0 than the group has served")
+	require.NoError(t, c.replace(0, nil))
+	c.kill(2) // no founder is left
+	require.NoError(t, c.replace(1, nil))
+	c.requireRefusal()
+}
+
+func TestHoldingsAreSentOnlyWhenTheyChange(t *testing.T) {
+	c := newTight(t)
+	for _, x := range c.ranks {
+		x.cfg.RebalanceEvery = 1
+	}
+	c.until(func(s Status) bool { return s.Busy })
+	for _, x := range c.ranks {
+		require.Empty(t, x.describeSelf(false).encoded)
+		require.NotEmpty(t, x.describeSelf(true).encoded)
+	}
+}
