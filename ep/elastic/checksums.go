@@ -29,7 +29,20 @@ func (c checksum) matches(size int, sum uint32) bool { return c.size == size && 
 // experts' holders, so that weights from storage can be verified. Workers share it, so a change makes a copy.
 type checksums []checksum
 
-const checksumBytes = 13
+// The sizes of an entry in member.checksums, and in member.news.
+const checksumBytes, newsBytes = 13, 16
+
+// news encodes the checksums of those replicas that t does not vouch for.
+func (t checksums) news(replicas []replica) (e codec.Encoder) {
+	for _, r := range replicas {
+		if r.index >= len(t) || t[r.index].state < current || !t[r.index].matches(r.size, r.checksum) {
+			e.U32(uint32(r.index))
+			e.U64(uint64(r.size))
+			e.U32(r.checksum)
+		}
+	}
+	return e
+}
 
 func (t checksums) encode() []byte {
 	e := make(codec.Encoder, 0, checksumBytes*len(t))
@@ -64,16 +77,17 @@ func (t checksums) learn(r roster, order []int) (_ checksums, rank int, err erro
 		t[i].state = outdated
 	}
 	for _, rank := range order {
-		if !r[rank].unchecked && !rewritten {
-			continue
-		}
-		for _, x := range r[rank].replicas {
+		for d := (codec.Decoder{Rest: r[rank].news}); len(d.Rest) > 0; {
+			x := replica{index: int(d.U32()), size: int(d.U64()), checksum: d.U32()}
+			if x.index >= len(t) || x.size <= 0 {
+				return nil, rank, fmt.Errorf("rank %d: %w", rank, errMalformed)
+			}
 			c := t[x.index]
 			same := c.matches(x.size, x.checksum)
 			if c.state >= current && same {
 				continue
 			} else if c.state >= current {
-				return nil, rank, r.conflict(rank, x)
+				return nil, rank, r.conflict(order, rank, x.index)
 			}
 			if !copied {
 				t, copied = slices.Clone(t), true
@@ -87,10 +101,11 @@ func (t checksums) learn(r roster, order []int) (_ checksums, rank int, err erro
 	return t, -1, nil
 }
 
-func (r roster) conflict(rank int, x replica) error {
-	expert, layer := x.index%r[rank].experts, x.index/r[rank].experts
-	for other := range r {
-		if y, ok := r[other].replica(x.index); ok && (y.size != x.size || y.checksum != x.checksum) {
+// conflict explains that a rank has other weights for an expert than the ranks before it.
+func (r roster) conflict(order []int, rank, index int) error {
+	expert, layer := index%r[rank].experts, index/r[rank].experts
+	for _, other := range order[:slices.Index(order, rank)] {
+		if r[other].holds(index) {
 			return fmt.Errorf("ranks %d and %d have different weights for expert %d of layer %d; "+
 				"give all ranks the same model", min(rank, other), max(rank, other), expert, layer)
 		}

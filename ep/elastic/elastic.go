@@ -178,6 +178,7 @@ type Manager struct {
 
 	last       survey // the latest; its roster has all replicas that the ranks held then
 	serving    *arrangement
+	needsLoads bool         // the last survey lacks them
 	preparing  *preparation // nil unless the next arrangement is being computed, or awaits the other ranks
 	status     Status
 	unbalanced bool // the ranks have changed, and the plans since then have restored replicas but not balanced the load

@@ -404,28 +404,32 @@ func TestRanksThatDifferAllFail(t *testing.T) {
 }
 
 func FuzzParseMember(f *testing.F) {
-	replicas := []replica{{index: 1, size: 9, keys: make([]byte, 2*keyBytes)}, {index: 4, size: 1, keys: make([]byte, keyBytes)}}
-	seed := member{id: 1, layers: 2, experts: 3, slots: 2, engine: "a:1", holdings: newHoldings(replicas, []int{0, 4})}
-	seed.checksums = make(checksums, 6).encode()
+	seed := member{id: 1, layers: 2, experts: 3, slots: 2, engine: "a:1", holdings: holdings{replicas: []int{1, 4}, target: []int{0, 4}}}
+	seed.news, seed.checksums = checksums{}.news([]replica{{index: 1, size: 9}}), make(checksums, 6).encode()
 	f.Add(seed.encode(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		var m member
-		if m.parse(b, &member{}) == nil {
+		if m.parse(b, &member{}) == nil && m.layers*m.experts < 1<<16 {
 			require.Equal(t, b, m.encode(nil))
-			require.Equal(t, m.encoded, newHoldings(m.replicas, m.target).encoded)
 			require.Len(t, roster{m}.layouts(), m.layers)
-			require.Len(t, parseChecksums(m.checksums), len(m.checksums)/checksumBytes)
+			known, _, err := roster{m}.check(parseChecksums(m.checksums))
+			require.True(t, err != nil || len(known) == m.layers*m.experts)
 		}
+	})
+}
+
+func FuzzParseDirectory(f *testing.F) {
+	f.Add(append([]byte{1, 0, 0, 0, 7, 0, 0, 0, 1}, make([]byte, 16)...))
+	f.Fuzz(func(t *testing.T, b []byte) {
+		keys, _ := parseDirectory(b)
+		require.LessOrEqual(t, 5*len(keys), len(b))
 	})
 }
 
 func placementOf(l eplb.Layout, experts int, primaryOnly bool) *route.Placement {
 	r := make(roster, len(l))
 	for rank, held := range l {
-		r[rank] = member{id: 1, layers: 1, experts: experts}
-		for _, e := range held {
-			r[rank].replicas = append(r[rank].replicas, replica{index: e})
-		}
+		r[rank] = member{id: 1, layers: 1, experts: experts, holdings: holdings{replicas: held}}
 	}
 	return arrange(r, primaryOnly).placements[0]
 }

@@ -1,7 +1,6 @@
 package elastic
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"fmt"
@@ -11,25 +10,38 @@ import (
 )
 
 // describeSelf returns this rank's member. complete includes the holdings even if the others know them.
-func (m *Manager) describeSelf(complete bool) member {
+func (m *Manager) describeSelf(complete bool) (_ member, err error) {
 	self := m.self
 	// read the progress before the replicas, so that a rank which reports ready lists all the experts that it has fetched
 	self.progress, _, _ = m.worker.state()
-	self.holdings = newHoldings(m.store.replicas(), m.worker.goal())
-	if last := m.last.roster.at(m.group.Rank()); !complete && last.id == self.id && bytes.Equal(last.encoded, self.encoded) {
-		self.encoded = nil
+	replicas, known := m.store.replicas(), m.last.checksums
+	if self.directory, err = m.store.publish(replicas); err != nil {
+		return member{}, err
 	}
+	if self.rewritten {
+		known = nil
+	}
+	self.replicas, self.target, self.news = indices(replicas), m.worker.goal(), known.news(replicas)
+	if self.target == nil { // without a plan it keeps what it has
+		self.target = self.replicas
+	}
+	last := m.last.roster.at(m.group.Rank())
+	unchanged := slices.Equal(last.replicas, self.replicas) && slices.Equal(last.target, self.target)
+	self.omitted = !complete && last.id == self.id && unchanged
 	self.version, self.drained, self.needed = m.status.Version, m.serving.drained, m.serving.needed
 	self.speed, self.lasting = m.speed.Speed(), m.speed.Lasting()
 	self.recovered = m.speed.spared && !self.lasting
 	self.draining, self.leaving, self.minRanks = m.drain.asked, m.drain.granted, m.group.Internal(portKey).MinRanks()
-	return self
+	return self, nil
 }
 
 // gather collects all members. If donor is not -1, a rank has joined: all ranks then send their holdings, and
 // the donor also sends the checksums.
 func (m *Manager) gather(ctx context.Context, donor int) (roster, error) {
-	self := m.describeSelf(donor >= 0)
+	self, err := m.describeSelf(donor >= 0)
+	if err != nil {
+		return nil, err
+	}
 	if donor == m.group.Rank() {
 		self.checksums = m.last.checksums.encode()
 	}
@@ -59,7 +71,7 @@ func (m *Manager) gather(ctx context.Context, donor int) (roster, error) {
 	return r, nil
 }
 
-// exchange gathers a roster whose ranks fit together, and the loads. It changes nothing unless it refuses this rank.
+// exchange gathers a roster whose ranks fit together. It changes nothing unless it refuses this rank.
 func (m *Manager) exchange(ctx context.Context, donor int) (s survey, err error) {
 	if s.roster, err = m.gather(ctx, donor); err != nil {
 		return s, err
@@ -87,10 +99,6 @@ func (m *Manager) exchange(ctx context.Context, donor int) (s survey, err error)
 	case err != nil:
 		return s, err
 	}
-	s.checksums, s.loads = known, make([]int64, len(m.counts))
-	if _, err = m.group.AllReduce(ctx, pg.I64(s.loads), pg.I64(m.counts), pg.Sum); err != nil {
-		return s, err
-	}
-	s.recent, err = m.recentLoads(ctx, s.roster.speeds())
-	return s, err
+	s.checksums = known
+	return s, nil
 }

@@ -188,7 +188,8 @@ func TestHoldingsAreSentOnlyWhenTheyChange(t *testing.T) {
 	}
 	c.until(func(s Status) bool { return s.Busy })
 	for _, x := range c.ranks {
-		require.Empty(t, x.describeSelf(false).encoded)
-		require.NotEmpty(t, x.describeSelf(true).encoded)
+		self := need(x.describeSelf(false))
+		require.True(t, self.omitted && len(self.news) == 0)
+		require.False(t, need(x.describeSelf(true)).omitted)
 	}
 }

@@ -1,13 +1,13 @@
 package elastic
 
 import (
-	"bytes"
 	"errors"
 	"math"
 	"slices"
 
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/base/codec"
+	"github.com/serry-project/serry/transfer"
 )
 
 // progress tells how far a rank has carried out the current plan. A rank's target is the set of experts that the plan assigns to it.
@@ -53,83 +53,22 @@ type member struct {
 	progress progress
 
 	holdings
-	unchecked bool   // the holdings differ from those in the last roster
-	checksums []byte // the group's, encoded, if this rank passes them on to ranks that have joined
+	news      []byte // the checksums of its replicas that the group may not know, encoded
+	checksums []byte // all of the group's, encoded, if this rank passes them on to ranks that have joined
 }
 
-// holdings is the large part of a member. It is sent only if it has changed, or if a rank has joined.
-// Successive rosters share its slices, so nothing may write to them.
+// holdings lists experts as ascending values of replica.index. It is sent only if it has changed, or if a rank
+// has joined. Successive rosters share its slices, so nothing may write to them.
 type holdings struct {
-	replicas []replica // the experts that the rank holds, in ascending order of replica.index
-	target   []int     // the experts that the plan assigns to the rank, as ascending values of replica.index
-	encoded  []byte    // empty in a message that leaves the holdings out
+	replicas  []int // the experts that the rank holds
+	target    []int // the experts that the plan assigns to the rank
+	directory directory
+	omitted   bool // the message leaves the two lists out
 }
 
-// newHoldings describes a rank. A nil target means that there is no plan, so the rank keeps what it has.
-func newHoldings(replicas []replica, target []int) holdings {
-	if target == nil {
-		target = indices(replicas)
-	}
-	const replicaBytes = 20 + keyBytes // with one key
-	e := make(codec.Encoder, 0, 8+replicaBytes*len(replicas)+4*len(target))
-	e.U32(uint32(len(replicas)))
-	for _, r := range replicas {
-		e.U32(uint32(r.index))
-		e.U64(uint64(r.size))
-		e.U32(r.checksum)
-		e.Bytes(r.keys)
-	}
-	e.U32(uint32(len(target)))
-	for _, index := range target {
-		e.U32(uint32(index))
-	}
-	return holdings{replicas, target, e}
-}
-
-func indices(replicas []replica) []int {
-	list := make([]int, len(replicas))
-	for i, r := range replicas {
-		list[i] = r.index
-	}
-	return list
-}
-
-// parseHoldings keeps b. The model has so many experts in all its layers.
-func parseHoldings(b []byte, experts int) (holdings, bool) {
-	d := codec.Decoder{Rest: b}
-	count := func() int {
-		n := int(d.U32())
-		if d.Bad = d.Bad || n > min(experts, len(d.Rest)); d.Bad {
-			return 0
-		}
-		return n
-	}
-	next := func(last int) int {
-		index := int(d.U32())
-		d.Bad = d.Bad || index <= last || index >= experts
-		return index
-	}
-	h, last := holdings{encoded: b, replicas: make([]replica, count())}, -1
-	for i := range h.replicas {
-		last = next(last)
-		r := replica{index: last, size: int(d.U64()), checksum: d.U32(), keys: d.Bytes()}
-		hasKeys := len(r.keys) > 0 && len(r.keys)%keyBytes == 0
-		h.replicas[i], d.Bad = r, d.Bad || r.size <= 0 || !hasKeys
-	}
-	h.target, last = make([]int, count()), -1
-	for i := range h.target {
-		last = next(last)
-		h.target[i] = last
-	}
-	return h, d.Complete()
-}
-
-func (h *holdings) replica(index int) (replica, bool) {
-	i, ok := slices.BinarySearchFunc(h.replicas, index, func(r replica, index int) int { return r.index - index })
-	if !ok {
-		return replica{}, false
-	}
-	return h.replicas[i], true
+func (h *holdings) holds(index int) bool {
+	_, ok := slices.BinarySearch(h.replicas, index)
+	return ok
 }
 
 func (h *holdings) wants(index int) bool {
@@ -138,12 +77,29 @@ func (h *holdings) wants(index int) bool {
 }
 
 // drop removes replicas, in a copy of the list.
-func (h *holdings) drop(surplus func(replica) bool) {
+func (h *holdings) drop(surplus func(index int) bool) {
 	h.replicas = slices.DeleteFunc(slices.Clone(h.replicas), surplus)
 }
 
+// parseIndices reads a list of experts of a model that has so many in all its layers.
+func parseIndices(d *codec.Decoder, experts int) []int {
+	n := int(d.U32())
+	if d.Bad = d.Bad || n > min(experts, len(d.Rest)); d.Bad {
+		return nil
+	}
+	list := make([]int, n)
+	for i := range list {
+		list[i] = int(d.U32())
+		d.Bad = d.Bad || list[i] >= experts || i > 0 && list[i] <= list[i-1]
+	}
+	return list
+}
+
 func (m *member) flags() []*bool {
-	return []*bool{&m.usesArrays, &m.canLoad, &m.acceptsOne, &m.rewritten, &m.avoidsSlow, &m.lasting, &m.recovered, &m.draining, &m.leaving}
+	return []*bool{
+		&m.usesArrays, &m.canLoad, &m.acceptsOne, &m.rewritten, &m.avoidsSlow,
+		&m.lasting, &m.recovered, &m.draining, &m.leaving, &m.omitted,
+	}
 }
 
 func (m *member) encode(e codec.Encoder) []byte {
@@ -161,7 +117,11 @@ func (m *member) encode(e codec.Encoder) []byte {
 	e.U8(uint8(m.progress))
 	e.U8(uint8(m.speed))
 	e.U32(uint32(m.minRanks))
-	e.Bytes(m.encoded)
+	e.U64(m.directory.key.ID)
+	e.U64(m.directory.key.Secret)
+	e.U32(m.directory.size)
+	e.U32(m.directory.checksum)
+	e.Bytes(m.news)
 	e.Bytes(m.checksums)
 	for _, flag := range m.flags() {
 		e.Bool(*flag)
@@ -170,20 +130,30 @@ func (m *member) encode(e codec.Encoder) []byte {
 		e.U64(m.drained[i])
 		e.U64(m.needed[i])
 	}
+	for _, list := range [][]int{m.replicas, m.target} {
+		if !m.omitted {
+			e.U32(uint32(len(list)))
+			for _, index := range list {
+				e.U32(uint32(index))
+			}
+		}
+	}
 	return e
 }
 
 var errMalformed = errors.New("its message is malformed; call Sync at the same point on all ranks")
 
-// parse reads a member whose rank was last in the previous roster. m.checksums points into b.
+// parse reads a member whose rank was last in the previous roster. m.news and m.checksums point into b.
 func (m *member) parse(b []byte, last *member) error {
 	d := codec.Decoder{Rest: b}
 	*m = member{
 		id: d.U64(), layers: int(d.U32()), experts: int(d.U32()), minReplicas: int(d.U32()),
 		tolerance: math.Float64frombits(d.U64()), slots: int(d.U32()), format: d.Text(), weights: d.U64(),
 		host: d.U64(), engine: d.Text(), version: d.U64(), progress: progress(d.U8()),
-		speed: int(d.U8()), minRanks: int(d.U32()), holdings: holdings{encoded: d.Bytes()}, checksums: d.Bytes(),
+		speed: int(d.U8()), minRanks: int(d.U32()),
 	}
+	m.directory = directory{transfer.Key{ID: d.U64(), Secret: d.U64()}, d.U32(), d.U32()}
+	m.news, m.checksums = d.Bytes(), d.Bytes()
 	for _, flag := range m.flags() {
 		v := d.U8()
 		*flag, d.Bad = v == 1, d.Bad || v > 1
@@ -191,17 +161,14 @@ func (m *member) parse(b []byte, last *member) error {
 	for i := range m.drained {
 		m.drained[i], m.needed[i] = d.U64(), d.U64()
 	}
+	if m.omitted {
+		m.replicas, m.target, d.Bad = last.replicas, last.target, d.Bad || m.id != last.id
+	} else {
+		m.replicas, m.target = parseIndices(&d, m.layers*m.experts), parseIndices(&d, m.layers*m.experts)
+	}
 	inRange := m.layers <= MaxLayers && m.experts <= route.MaxExperts && m.slots <= m.experts
-	ok := d.Complete() && inRange && m.id != 0
-	if !ok || m.progress > failed {
-		return errMalformed
-	}
-	if m.id == last.id && (len(m.encoded) == 0 || bytes.Equal(m.encoded, last.encoded)) {
-		m.holdings = last.holdings
-		return nil
-	}
-	m.unchecked = true
-	if m.holdings, ok = parseHoldings(bytes.Clone(m.encoded), m.layers*m.experts); !ok {
+	valid := m.id != 0 && m.progress <= failed && len(m.news)%newsBytes == 0
+	if !d.Complete() || !inRange || !valid {
 		return errMalformed
 	}
 	return nil

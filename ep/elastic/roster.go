@@ -105,7 +105,7 @@ func (r roster) any(p progress) bool {
 // keepTargets leaves each rank only the replicas of its target.
 func (r roster) keepTargets() {
 	for i := range r {
-		r[i].drop(func(x replica) bool { return !r[i].wants(x.index) })
+		r[i].drop(func(index int) bool { return !r[i].wants(index) })
 	}
 }
 
@@ -119,9 +119,9 @@ func (r roster) layouts() []eplb.Layout {
 	}
 	for rank, m := range r {
 		for _, targeted := range []bool{true, false} {
-			for _, x := range m.replicas {
-				if m.wants(x.index) == targeted {
-					layouts[x.index/experts][rank] = append(layouts[x.index/experts][rank], x.index%experts)
+			for _, index := range m.replicas {
+				if m.wants(index) == targeted {
+					layouts[index/experts][rank] = append(layouts[index/experts][rank], index%experts)
 				}
 			}
 		}
@@ -133,8 +133,8 @@ func (r roster) layouts() []eplb.Layout {
 func (r roster) holders() [][]int {
 	counts, total := make([]int32, r[r.first()].layers*r[r.first()].experts), 0
 	for rank := range r {
-		for _, x := range r[rank].replicas {
-			counts[x.index]++
+		for _, index := range r[rank].replicas {
+			counts[index]++
 		}
 		total += len(r[rank].replicas)
 	}
@@ -143,8 +143,8 @@ func (r roster) holders() [][]int {
 		lists[index], free = free[:0:n], free[n:]
 	}
 	for rank := range r {
-		for _, x := range r[rank].replicas {
-			lists[x.index] = append(lists[x.index], rank)
+		for _, index := range r[rank].replicas {
+			lists[index] = append(lists[index], rank)
 		}
 	}
 	return lists

@@ -87,16 +87,16 @@ func (r roster) dropSurplus() {
 	holders, dropped, keptInDrain := holderLists(r.holders()), false, r.keptInDrain()
 	for rank := range r {
 		m := &r[rank]
-		m.drop(func(x replica) bool {
-			if m.wants(x.index) {
+		m.drop(func(index int) bool {
+			if m.wants(index) {
 				return false
 			}
-			after := holders.without(x.index, rank)
-			asSafe := len(after) >= m.minReplicas && r.onTwoHosts(after) == r.onTwoHosts(holders[x.index])
-			if !asSafe && !(m.leaving && keptInDrain == 1 && r.handedOver(x.index, after)) {
+			after := holders.without(index, rank)
+			asSafe := len(after) >= m.minReplicas && r.onTwoHosts(after) == r.onTwoHosts(holders[index])
+			if !asSafe && !(m.leaving && keptInDrain == 1 && r.handedOver(index, after)) {
 				return false
 			}
-			holders[x.index], dropped = after, true
+			holders[index], dropped = after, true
 			return true
 		})
 	}
@@ -125,7 +125,7 @@ func (r roster) breakDeadlock(holders holderLists) {
 	for _, rank := range live {
 		m, slots := &r[rank], make([]int, len(fewest))
 		for _, index := range m.target {
-			if _, has := m.replica(index); !has && len(holders[index]) > 0 && fewest[index/experts] < least {
+			if !m.holds(index) && len(holders[index]) > 0 && fewest[index/experts] < least {
 				slots[index/experts] = 1
 			}
 		}
@@ -153,10 +153,10 @@ func (r roster) makeRoomForMissing() {
 func (r roster) freeSlots(rank int, holders holderLists, slots, keep []int) {
 	m := &r[rank]
 	used, dropped := make([]int, m.layers), map[int]bool{}
-	for _, x := range m.replicas {
-		used[x.index/m.experts]++
+	for _, index := range m.replicas {
+		used[index/m.experts]++
 	}
-	spare := slices.DeleteFunc(indices(m.replicas), m.wants)
+	spare := slices.DeleteFunc(slices.Clone(m.replicas), m.wants)
 	slices.SortStableFunc(spare, func(a, b int) int { return len(holders[b]) - len(holders[a]) })
 	for _, index := range spare {
 		layer := index / m.experts
@@ -165,5 +165,5 @@ func (r roster) freeSlots(rank int, holders holderLists, slots, keep []int) {
 			used[layer]--
 		}
 	}
-	m.drop(func(x replica) bool { return dropped[x.index] })
+	m.drop(func(index int) bool { return dropped[index] })
 }

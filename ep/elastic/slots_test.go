@@ -27,9 +27,10 @@ func settle(t *testing.T, r roster, loads []int64) (_ *arrangement, lacking int)
 			tolerance, unbalanced = 0.05, false
 		}
 		for _, rank := range r.live() {
-			w := worker{roster: p.roster, rank: rank, store: &store{held: make([]*held, r[rank].experts)}, log: slog.New(slog.DiscardHandler)}
-			for _, x := range r[rank].replicas {
-				w.store.held[x.index] = &held{}
+			w := worker{roster: p.roster, rank: rank, checksums: make(checksums, len(loads))}
+			w.store, w.log = &store{held: make([]*held, len(loads))}, slog.New(slog.DiscardHandler)
+			for _, index := range r[rank].replicas {
+				w.store.held[index] = &held{}
 			}
 			n := w.plan(func() ([]int, error) {
 				if p.next == resume {
@@ -47,9 +48,9 @@ func settle(t *testing.T, r roster, loads []int64) (_ *arrangement, lacking int)
 func (m *member) obtain(n needs, stalled bool) progress {
 	add := func(list []int) (added int) {
 		for _, index := range list[:min(len(list), m.slots-len(m.replicas))] {
-			m.replicas, added = append(slices.Clone(m.replicas), replica{index: index}), added+1
+			m.replicas, added = append(slices.Clone(m.replicas), index), added+1
 		}
-		slices.SortFunc(m.replicas, func(a, b replica) int { return a.index - b.index })
+		slices.Sort(m.replicas)
 		return added
 	}
 	if m.canLoad && len(n.missing) > 0 && (add(n.missing) > 0 || !stalled) {
@@ -105,7 +106,7 @@ func TestFullRanksRestoreAllReplicas(t *testing.T) {
 	fresh := func(rank int) member {
 		m := member{id: 1, layers: 1, experts: experts, minReplicas: 2, slots: slots, usesArrays: true, host: uint64(rank / 2)}
 		for e := rank % 2; e < experts; e += 2 {
-			m.replicas = append(m.replicas, replica{index: e})
+			m.replicas = append(m.replicas, e)
 		}
 		return m
 	}

@@ -63,9 +63,13 @@ func (s *speedometer) compare(rank int, length time.Duration) {
 	}
 }
 
+func anySlow(speeds []int) bool {
+	return slices.ContainsFunc(speeds, func(speed int) bool { return speed%FullSpeed != 0 })
+}
+
 // recentLoads returns the experts' recent loads over all ranks, or nil if no rank is slow.
 func (m *Manager) recentLoads(ctx context.Context, speeds []int) (loads []int64, err error) {
-	if slices.ContainsFunc(speeds, func(speed int) bool { return speed%FullSpeed != 0 }) {
+	if anySlow(speeds) {
 		loads = make([]int64, len(m.counts))
 		_, err = m.group.AllReduce(ctx, pg.I64(loads), pg.I64(m.speed.counts), pg.Sum)
 	}

@@ -8,26 +8,24 @@ import (
 	"sync"
 
 	"github.com/serry-project/serry/internal/base/bug"
-	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/internal/weights/verified"
 	"github.com/serry-project/serry/transfer"
 )
 
 // replica describes a complete copy of an expert's weights on some rank.
 type replica struct {
-	index    int    // layer*Experts + expert
-	keys     []byte // the transfer.Key with which peers read each of the expert's memory ranges, encoded
+	index    int            // layer*Experts + expert
+	keys     []transfer.Key // the key with which peers read each of the expert's memory ranges
 	size     int
 	checksum uint32
 }
 
-const keyBytes = 16
-
-func (r replica) parts() int { return len(r.keys) / keyBytes }
-
-func (r replica) key(part int) transfer.Key {
-	d := codec.Decoder{Rest: r.keys[part*keyBytes:]}
-	return transfer.Key{ID: d.U64(), Secret: d.U64()}
+func indices(replicas []replica) []int {
+	list := make([]int, len(replicas))
+	for i, r := range replicas {
+		list[i] = r.index
+	}
+	return list
 }
 
 // memory locates the weights of an expert. They are either one block from Load or Alloc, or one slot in each array of the expert's layer.
@@ -56,6 +54,10 @@ type store struct {
 	serving []memory // the experts that the program sees, by replica.index; only Sync changes it
 	retired []held   // experts that the placement no longer has on this rank; the next Sync frees them
 	freeing sync.WaitGroup
+
+	directory   directory
+	published   []byte         // its contents
+	directories []transfer.Key // of all that are readable, the oldest first
 
 	mu    sync.Mutex
 	held  []*held // all complete experts on this rank, by replica.index
@@ -164,10 +166,7 @@ func (s *store) add(index int, m memory, checksum uint32) error {
 			s.discard(h)
 			return fmt.Errorf("%s: %w", s.name(index), err)
 		}
-		e := codec.Encoder(h.keys)
-		e.U64(key.ID)
-		e.U64(key.Secret)
-		h.keys = e
+		h.keys = append(h.keys, key)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -177,8 +176,8 @@ func (s *store) add(index int, m memory, checksum uint32) error {
 }
 
 func (s *store) discard(h held) {
-	for part := range h.parts() {
-		_ = s.engine.Unregister(h.key(part)) // it fails only if the engine is closed, which has unregistered everything
+	for _, key := range h.keys {
+		_ = s.engine.Unregister(key) // it fails only if the engine is closed, which has unregistered everything
 	}
 	s.free(h.index, h.memory)
 }
@@ -203,12 +202,12 @@ func (s *store) replicas() (list []replica) {
 }
 
 // serve makes the given experts, which the store must hold, visible to the program. If only is set, it retires all other experts.
-func (s *store) serve(list []replica, only bool) {
+func (s *store) serve(list []int, only bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	keep := make([]bool, len(s.held))
-	for _, r := range list {
-		s.serving[r.index], keep[r.index] = s.held[r.index].memory, true
+	for _, index := range list {
+		s.serving[index], keep[index] = s.held[index].memory, true
 	}
 	for i, h := range s.held {
 		if only && h != nil && !keep[i] {
@@ -241,7 +240,7 @@ func (s *store) freeRetired() {
 // rewrite drops the experts that are not in service, calls write for the others, and computes their checksums again.
 func (s *store) rewrite(write func() error) error {
 	s.freeRetired()
-	s.serve(slices.DeleteFunc(s.replicas(), func(r replica) bool { return s.serving[r.index].parts == nil }), true)
+	s.serve(slices.DeleteFunc(indices(s.replicas()), func(index int) bool { return s.serving[index].parts == nil }), true)
 	s.freeRetired()
 	s.freeing.Wait()
 	err := write()
@@ -256,6 +255,7 @@ func (s *store) rewrite(write func() error) error {
 }
 
 func (s *store) close() {
+	s.unpublish(0)
 	s.serve(nil, true)
 	s.freeRetired()
 	s.freeing.Wait()

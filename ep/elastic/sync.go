@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"slices"
 	"time"
+
+	"github.com/serry-project/serry/pg"
 )
 
 // ErrIncompatible matches the errors of Sync about ranks whose Config or weights do not fit together.
@@ -34,6 +36,8 @@ func (m *Manager) Sync(ctx context.Context) (Status, error) {
 	case err != nil:
 	case due.regroup:
 		err = m.update(ctx, due)
+	case m.needsLoads:
+		err = m.gatherLoads(ctx)
 	case due.prepared:
 		m.adopt(m.preparing.Load())
 	case m.preparing != nil:
@@ -58,7 +62,8 @@ func (m *Manager) update(ctx context.Context, due agenda) error {
 	}
 	s.regrouped, s.examine = due.regroup || !s.roster.sameRanks(m.last.roster), due.examine
 	m.worker.abandon(s.roster)
-	m.last, m.self.rewritten, m.status.Busy = s, false, true
+	s.loads = m.last.loads
+	m.last, m.preparing, m.self.rewritten, m.status.Busy = s, nil, false, true
 	if s.regrouped {
 		s.roster.grantDrains()
 		for rank := range s.roster {
@@ -67,9 +72,30 @@ func (m *Manager) update(ctx context.Context, due agenda) error {
 		m.repairing = true
 		m.install(&proposal{arrangement: arrange(s.roster, m.cfg.PrimaryOnly), differs: true, next: repair}, true)
 	}
-	present, primaryOnly := m.serving, m.cfg.PrimaryOnly
-	m.preparing = prepare(func() proposal { return s.propose(present, primaryOnly) })
+	if m.needsLoads = s.regrouped || s.examine || anySlow(s.roster.speeds()); !m.needsLoads {
+		m.propose()
+	}
 	return nil
+}
+
+// gatherLoads completes a survey. It has a Sync of its own, so that no Sync takes long.
+func (m *Manager) gatherLoads(ctx context.Context) error {
+	loads := make([]int64, len(m.counts))
+	if _, err := m.group.AllReduce(ctx, pg.I64(loads), pg.I64(m.counts), pg.Sum); err != nil {
+		return err
+	}
+	recent, err := m.recentLoads(ctx, m.last.roster.speeds())
+	if err != nil {
+		return err
+	}
+	m.last.loads, m.last.recent, m.needsLoads = loads, recent, false
+	m.propose()
+	return nil
+}
+
+func (m *Manager) propose() {
+	s, present, primaryOnly := m.last, m.serving, m.cfg.PrimaryOnly
+	m.preparing = prepare(func() proposal { return s.propose(present, primaryOnly) })
 }
 
 // reroute starts to divide the rows anew among the replicas that are in service. Copies in progress go on.
@@ -106,6 +132,7 @@ func (m *Manager) adopt(p *proposal) {
 		m.worker = nil
 	}
 	m.preparing = nil
+	m.store.unpublish(1) // all ranks have stopped the workers of earlier rosters
 	m.install(p, target != nil || m.worker != nil)
 	if target != nil { // only now, so that it finds the slots that have been retired
 		m.worker = m.start(p, target)

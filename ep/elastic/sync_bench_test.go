@@ -140,6 +140,8 @@ func BenchmarkLongestSync(b *testing.B) {
 				start(rank)
 			}
 			settle("start")
+			time.Sleep(3 * time.Second)
+			settle("nothing") // for comparison: only the small AllGather
 			ranks[31].Signal(syscall.SIGKILL)
 			delete(ranks, 31)
 			settle("loss")
@@ -169,11 +171,11 @@ func BenchmarkSyncFunctions(b *testing.B) {
 	for rank := ranks - 1; rank >= 0; rank-- {
 		m = need(New(b.Context(), w.Group, bigConfig(slots, p.Resident(rank))))
 		m.self.host, m.status.Version = uint64(1+rank/8), 1
-		messages = slices.Insert(messages, 0, new(m.describeSelf(true)).encode(nil))
+		messages = slices.Insert(messages, 0, new(need(m.describeSelf(true))).encode(nil))
 		defer m.Close()
 	}
 	regroup := func() {
-		m.send = new(m.describeSelf(true)).encode(m.send[:0])
+		m.send = new(need(m.describeSelf(true))).encode(m.send[:0])
 		s := survey{roster: make(roster, ranks), loads: make([]int64, len(m.counts)), regrouped: true}
 		for rank, message := range messages {
 			need(0, s.roster[rank].parse(message, m.last.roster.at(rank)))

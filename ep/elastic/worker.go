@@ -33,7 +33,8 @@ type worker struct {
 	checksums checksums
 	rank      int
 	limiter   *rate.Limiter
-	avoid     map[int]bool // ranks from which a fetch has failed
+	avoid     map[int]bool                   // ranks from which a fetch has failed
+	keys      map[int]map[int][]transfer.Key // the directories that have been read, by rank
 
 	stop context.CancelFunc
 	done chan struct{}
@@ -52,7 +53,8 @@ func (m *Manager) start(p *proposal, plan func() ([]int, error)) *worker {
 	w := &worker{
 		store: m.store, log: m.cfg.Log, roster: p.roster, checksums: m.last.checksums, rank: m.group.Rank(),
 		limiter: rate.NewLimiter(rate.Limit(m.cfg.BytesPerSecond), burst),
-		avoid:   map[int]bool{}, stop: cancel, done: make(chan struct{}), progress: loading,
+		avoid:   map[int]bool{}, keys: map[int]map[int][]transfer.Key{},
+		stop: cancel, done: make(chan struct{}), progress: loading,
 	}
 	previous := m.worker
 	go func() {
@@ -125,7 +127,7 @@ type needs struct {
 func (w *worker) plan(compute func() ([]int, error)) (n needs) {
 	target, err := compute()
 	if err != nil { // planning fails on all ranks alike, so all keep the experts that they have
-		target = indices(w.roster[w.rank].replicas)
+		target = w.roster[w.rank].replicas
 	}
 	if err != nil && w.roster.totalSlots() >= w.roster[w.rank].experts { // Sync reports the lack of room
 		w.log.Warn("cannot place the experts on the remaining ranks", "error", err)
@@ -137,7 +139,7 @@ func (w *worker) plan(compute func() ([]int, error)) (n needs) {
 			n.missing = append(n.missing, index)
 			continue
 		}
-		n.copies, planned = append(n.copies, index), planned+int64(sources[0].size)
+		n.copies, planned = append(n.copies, index), planned+int64(w.checksums[index].size)
 		staying[index] = len(slices.DeleteFunc(sources, func(s source) bool { return w.roster[s.rank].leaving }))
 	}
 	slices.SortStableFunc(n.copies, func(a, b int) int { return staying[a] - staying[b] })
@@ -194,8 +196,7 @@ func (w *worker) obtainAll(ctx context.Context, list []int, outcome progress) (_
 
 // source is a replica on another rank.
 type source struct {
-	rank int
-	replica
+	rank, index int
 }
 
 // sources lists the other ranks' replicas of an expert. Those on this host come first. The order of the others depends on the rank, so that
@@ -204,8 +205,8 @@ func (w *worker) sources(index int) (list []source) {
 	n := len(w.roster)
 	for i := range n {
 		rank := (w.rank + index + i) % n
-		if r, ok := w.roster[rank].replica(index); ok && rank != w.rank {
-			list = append(list, source{rank, r})
+		if w.roster[rank].holds(index) && rank != w.rank {
+			list = append(list, source{rank, index})
 		}
 	}
 	cost := func(s source) int {
@@ -229,7 +230,7 @@ func (w *worker) obtain(ctx context.Context, index int) (err error) {
 		copied, failure := w.fetch(ctx, s)
 		w.update(func() { w.source = nil })
 		if failure == nil {
-			return w.store.add(index, copied, s.checksum)
+			return w.store.add(index, copied, w.checksums[index].sum)
 		} else if ctx.Err() != nil || errors.Is(failure, errNoSlot) {
 			return failure
 		}
@@ -278,20 +279,26 @@ func (w *worker) fetch(ctx context.Context, s source) (_ memory, err error) {
 	if err != nil {
 		return memory{}, err
 	}
-	to, err := w.store.alloc(ctx, s.index, s.size)
+	if w.keys[s.rank] == nil {
+		if w.keys[s.rank], err = w.roster[s.rank].directory.read(ctx, peer); err != nil {
+			return memory{}, err
+		}
+	}
+	keys, want := w.keys[s.rank][s.index], w.checksums[s.index]
+	to, err := w.store.alloc(ctx, s.index, want.size)
 	if err != nil {
 		return memory{}, err
 	}
-	if len(to.parts) != s.parts() || to.size() != s.size {
-		err = fmt.Errorf("it has %d bytes in %d arrays there, but %d in %d here", s.size, s.parts(), to.size(), len(to.parts))
+	if len(to.parts) != len(keys) || to.size() != want.size {
+		err = fmt.Errorf("it has %d bytes in %d arrays there, but %d in %d here", want.size, len(keys), to.size(), len(to.parts))
 	}
 	fetched := 0
 	if err == nil {
 		requests := make([]transfer.Request, len(to.parts))
 		for i, part := range to.parts {
-			requests[i] = transfer.Request{Key: s.key(i), Local: part}
+			requests[i] = transfer.Request{Key: keys[i], Local: part}
 		}
-		err = verified.Read(ctx, peer, requests, s.checksum, verified.Options{Timeout: chunkTimeout, Unregistered: true, Before: func(bytes int) error {
+		err = verified.Read(ctx, peer, requests, want.sum, verified.Options{Timeout: chunkTimeout, Unregistered: true, Before: func(bytes int) error {
 			err := w.limiter.WaitN(ctx, bytes)
 			fetched += bytes
 			w.update(func() { w.fetched += int64(bytes) })
