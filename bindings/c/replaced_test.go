@@ -18,7 +18,7 @@ func TestExpertsExample(t *testing.T) {
 func TestReplacement(t *testing.T) {
 	long.Slow(t)
 	bin := program(t, "testdata/replaced.c")
-	for _, name := range []string{"loads", "original"} {
+	for _, name := range []string{"loads", "original", "again"} {
 		t.Run(name, func(t *testing.T) { well(t, run(t, 3, nil, bin, name)) })
 	}
 }

@@ -18,7 +18,7 @@ GUIDES = ROOT / "docs" / "guides"
 # What the commands print when they have worked. Some then run until they are stopped.
 QUICK = {
     "deep-ep": r"sum: 4\.0",
-    "go": r"step \d+: 3 of ranks",
+    "go": r"(?s)(pid \d+: 1000.*){4}",
     "kubernetes": r"(?s)name: serry-llm-proxy.*image: \"?localhost:5000/serry-vllm",
     "mooncake": r"b'hello'",
     "torch": r"step \d+: 3 ranks",

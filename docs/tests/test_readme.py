@@ -2,26 +2,11 @@
 
 import re
 import shlex
-import tempfile
-from pathlib import Path
 
 from test_guides import GUIDES, ROOT, run
 
 README = (ROOT / "README.md").read_text()
 ACTIVATE = ". build/venv/bin/activate"
-GO_PROGRAM = """package main
-
-import (
-	"context"
-	"fmt"
-
-	"github.com/serry-project/serry/pg"
-)
-
-func main() {
-	ctx := context.Background()
-%s}
-"""
 
 
 def example(language, word):
@@ -36,13 +21,9 @@ def test_torch(tmp_path):
     run(commands, r"(?s)(ranks alive: 3.*){3}finished", tmp_path / "output", 600)
 
 
-def test_go(tmp_path):
-    with tempfile.TemporaryDirectory(dir=ROOT / "build") as folder:
-        Path(folder, "main.go").write_text(GO_PROGRAM % example("go", "AllReduce"))
-        program = shlex.quote(f"{folder}/program")
-        build = f"go build -o {program} {shlex.quote(folder)}/main.go"
-        commands = f"{ACTIVATE}; {build}; serry run -n 3 -- {program}; echo finished"
-        run(commands, r"(?s)(ranks alive: 3 \[0 1 2\].*){3}finished", tmp_path / "output", 900)
+def test_the_go_worker_is_the_example_that_the_guides_test_runs():
+    worker = example("go", "moe.Serve")
+    assert worker in (ROOT / "examples/experts/main.go").read_text() and worker in (GUIDES / "go.md").read_text()
 
 
 def test_the_proxy_and_the_installs_are_those_that_the_guides_tests_run():

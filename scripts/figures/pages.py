@@ -48,7 +48,7 @@ def headlines() -> str:
     reliability, benchmarks = "docs/design/reliability.md", "docs/design/benchmarks.md"
     killed = f"[From `kill -9` of a rank to the survivors' next step]({reliability}#recovery-time), 4 ranks"
     cut_off = f"[From the loss of a host's network to the others' next operation]({reliability}#fault-injection)"
-    stepping = "[Dispatch and combine](docs/reference/ep.md#speed), 128 tokens, 2 ranks, shared memory"
+    stepping = "[Dispatch and combine](docs/reference/ep.md#speed), 128 tokens in f32, 2 ranks, shared memory"
     paused = "[The pause of a stream whose instance is killed](docs/guides/vllm-store.md), 4,000 tokens"
     getting = "[Getting 64 blocks of 2 MiB from the store](docs/reference/store.md#speed), over TCP"
     beside_mpi = (stepping, step), ("The same over TCP", remote)
@@ -60,7 +60,7 @@ def headlines() -> str:
         *([label, cells["serry"], f"{cells['serry/MPI']} times MPI's time"] for label, cells in beside_mpi),
         beside_gloo(f"[all_reduce from torch]({benchmarks}#beside-gloo), 256 KiB, 2 ranks, shared memory", "shared memory"),
         beside_gloo("The same over TCP", "TCP"),
-        [paused, stream["with the store"], f"{stream['without it']} without the store"],
+        [paused, stream["with the store"], f"{stream['without it']} without serry's store, which saves the prefill"],
         [getting, f"{get['serry']} GB/s", f"{get['ratio']} times Mooncake's speed"],
     ]
     return (

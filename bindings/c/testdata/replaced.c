@@ -110,10 +110,57 @@ static void original_layer(void) {
   OK(serry_leave(world, 0, &error));
 }
 
+static int load_slot(void *slots, uint32_t layer, uint32_t expert, uint32_t slot) {
+  ((float *)slots)[slot] = 10 * layer + expert + 1;
+  return 0;
+}
+
+static serry_elastic open_tight(serry_group world, float *slot) {
+  serry_ep ep;
+  OK(serry_ep_new(world, &shape, &ep, &error));
+  serry_elastic_array array = {slot, sizeof *slot};
+  serry_elastic_config c = {.size = sizeof c, .layers = 1, .experts = EXPERTS, .slots = 1, .arrays = 1};
+  c.weights = &array, c.load = load_slot, c.load_arg = slot;
+  serry_elastic elastic;
+  OK(serry_elastic_new(ep, &c, &elastic, &error));
+  return elastic;
+}
+
+/* Each rank has one slot, and starts empty. Without rank 2 there is no room, and its replacement loads the lost expert. */
+static void loads_again(void) {
+  static float slot;
+  serry_group world = join();
+  serry_elastic elastic = open_tight(world, &slot);
+  serry_elastic_status status = SERRY_INIT(serry_elastic_status);
+  do OK(serry_elastic_sync(elastic, &status, &error));
+  while (status.busy);
+  EXPECT(!status.missing && !status.no_room && slot);
+  const float before = slot;
+  if (about(world).rank == 2) {
+    OK(serry_elastic_close(elastic, &error));
+    OK(serry_leave(world, 0, &error));
+    serry_config config = {.size = sizeof config, .rejoin = 1};
+    OK(serry_join(&config, 0, &world, NULL, &error));
+    slot = 0;
+    elastic = open_tight(world, &slot);
+  } else {
+    OK(serry_elastic_sync(elastic, &status, &error));
+    EXPECT(status.missing == 1 && status.no_room);
+  }
+  do {
+    OK(serry_boundary(world, NULL, NULL, 0, NULL, NULL, &error));
+    OK(serry_elastic_sync(elastic, &status, &error));
+  } while (status.missing);
+  EXPECT(slot == before && !status.no_room);
+  OK(serry_leave(world, 0, &error));
+}
+
 int main(int argc, char **argv) {
   EXPECT(argc == 2);
   if (!strcmp(argv[1], "loads")) {
     loads_first();
+  } else if (!strcmp(argv[1], "again")) {
+    loads_again();
   } else {
     original_layer();
   }

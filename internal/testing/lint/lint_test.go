@@ -30,7 +30,7 @@ var pure = []string{"fault", "collectives/plan", "ep/route", "ep/eplb", "device/
 	"examples/moe/internal/sample", "internal/hardware", "cmd/serry/internal/doctor/checks",
 	"internal/proxy/prefix", "internal/proxy/cost", "internal/proxy/policy", "internal/proxy/liveness", "internal/proxy/failover",
 	"internal/proxy/resume", "internal/base/codec", "internal/base/bytesize", "internal/weights/rollout",
-	"ep/internal/risk", "ep/internal/pace", "pg/internal/experts", "internal/base/lockstep"}
+	"ep/internal/risk", "ep/internal/pace", "ep/internal/tally", "pg/internal/experts", "internal/base/lockstep"}
 
 // impure lists what those may not import, with everything below it.
 var impure = []string{"net", "os", "sync", "context", "syscall", "log", "golang.org/x/sys", "golang.org/x/sync"}

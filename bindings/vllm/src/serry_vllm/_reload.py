@@ -99,7 +99,7 @@ def read_experts(model: Any, config: Any, module: Any, experts: list[int], recei
     """
     load_weights, process = model.load_weights, layerwise._layerwise_process
     number = f".{extract_layer_index(module.layer_name)}."
-    logger.info("reading the lost experts %s of %s again", experts, module.layer_name)
+    logger.warning("reading the lost experts %s of %s again", experts, module.layer_name)
 
     def wanted(name: str) -> bool:
         beat()
