@@ -24,6 +24,7 @@ type tight struct {
 	version uint64
 	stored  atomic.Int64 // the version in storage
 	loads   atomic.Int64
+	before  atomic.Pointer[func()] // if set, each load calls it first
 }
 
 type tightRank struct {
@@ -49,6 +50,9 @@ func newTight(t *testing.T) *tight {
 func (c *tight) open(x *tightRank, rank int, rejoin bool, loaded []int) (err error) {
 	x.slots = make([]byte, 2)
 	load := func(_ context.Context, _, expert, slot int) error {
+		if f := c.before.Load(); f != nil {
+			(*f)()
+		}
 		x.slots[slot] = byte(10*int(c.stored.Load()) + expert)
 		c.loads.Add(1)
 		return nil
@@ -192,4 +196,23 @@ func TestHoldingsAreSentOnlyWhenTheyChange(t *testing.T) {
 		require.True(t, self.omitted && len(self.news) == 0)
 		require.False(t, need(x.describeSelf(true)).omitted)
 	}
+}
+
+func TestAPanicInALoadEndsNoRank(t *testing.T) {
+	c := newTight(t)
+	c.before.Store(new(func() {
+		c.before.Store(nil)
+		panic("a damaged file")
+	}))
+	c.kill(1)
+	c.until(func(s Status) bool { return s.Missing == 0 })
+	require.Nil(t, c.before.Load())
+}
+
+// A plan ends while its worker loads. The next worker finds the expert in the store, and it must serve at once.
+func TestALateLoadDoesNotWaitForCopies(t *testing.T) {
+	r := roster{{id: 1, layers: 1, experts: 2}, {id: 2, holdings: holdings{replicas: []int{1}}}}
+	w := worker{roster: r, checksums: make(checksums, 2), store: &store{held: []*held{{}, nil}}}
+	n := w.plan(func() ([]int, error) { return []int{0, 1}, nil })
+	require.Equal(t, paused, w.run(t.Context(), n, false))
 }

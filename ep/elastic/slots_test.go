@@ -28,10 +28,7 @@ func settle(t *testing.T, r roster, loads []int64) (_ *arrangement, lacking int)
 		}
 		for _, rank := range r.live() {
 			w := worker{roster: p.roster, rank: rank, checksums: make(checksums, len(loads))}
-			w.store, w.log = &store{held: make([]*held, len(loads))}, slog.New(slog.DiscardHandler)
-			for _, index := range r[rank].replicas {
-				w.store.held[index] = &held{}
-			}
+			w.log = slog.New(slog.DiscardHandler)
 			n := w.plan(func() ([]int, error) {
 				if p.next == resume {
 					return r[rank].target, nil

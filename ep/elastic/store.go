@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime/debug"
 	"slices"
 	"sync"
 
@@ -111,14 +112,18 @@ func (s *store) load(ctx context.Context, index int) (memory, error) {
 	layer, expert := index/s.cfg.Experts, index%s.cfg.Experts
 	m, err := memory{parts: make([][]byte, 1)}, errNoStorage
 	if s.cfg.Load != nil {
-		if m.parts[0], err = s.cfg.Load(ctx, layer, expert); err == nil && m.size() == 0 {
+		err = guarded(func() (err error) {
+			m.parts[0], err = s.cfg.Load(ctx, layer, expert)
+			return err
+		})
+		if err == nil && m.size() == 0 {
 			err = errors.New("it has no bytes")
 		}
 	} else if s.cfg.LoadSlot != nil {
 		if m, err = s.arrays.take(ctx, layer); err != nil {
 			return memory{}, err
 		}
-		if err = s.cfg.LoadSlot(ctx, layer, expert, m.slot); err != nil {
+		if err = guarded(func() error { return s.cfg.LoadSlot(ctx, layer, expert, m.slot) }); err != nil {
 			s.free(index, m)
 		}
 	}
@@ -126,6 +131,16 @@ func (s *store) load(ctx context.Context, index int) (memory, error) {
 		return memory{}, fmt.Errorf("cannot load %s: %w", s.name(index), err)
 	}
 	return m, nil
+}
+
+// guarded turns a panic into an error. Otherwise one damaged file would end each rank in turn that gets its expert.
+func guarded(load func() error) (err error) {
+	defer func() {
+		if p := recover(); p != nil {
+			err = fmt.Errorf("panic: %v\n%s", p, debug.Stack())
+		}
+	}()
+	return load()
 }
 
 func (s *store) loadAll(ctx context.Context, experts []int) error {

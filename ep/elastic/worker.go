@@ -117,7 +117,7 @@ func (w *worker) update(change func()) {
 	change()
 }
 
-// needs lists the experts of its target that a rank lacks.
+// needs lists the experts of its target that a rank lacks, by the roster.
 type needs struct {
 	missing []int // no rank holds these
 	copies  []int // those with the fewest replicas on ranks that stay come first
@@ -133,7 +133,7 @@ func (w *worker) plan(compute func() ([]int, error)) (n needs) {
 		w.log.Warn("cannot place the experts on the remaining ranks", "error", err)
 	}
 	planned, staying := int64(0), map[int]int{}
-	for _, index := range slices.DeleteFunc(slices.Clone(target), w.store.has) {
+	for _, index := range slices.DeleteFunc(slices.Clone(target), w.roster[w.rank].holds) {
 		sources := w.sources(index)
 		if len(sources) == 0 {
 			n.missing = append(n.missing, index)
@@ -224,8 +224,10 @@ func (w *worker) sources(index int) (list []source) {
 
 // obtain adds an expert to the store, from a peer or else from storage.
 func (w *worker) obtain(ctx context.Context, index int) (err error) {
-	sources := w.sources(index)
-	for _, s := range sources {
+	if w.store.has(index) { // the previous worker got it after the roster was gathered
+		return nil
+	}
+	for _, s := range w.sources(index) {
 		w.update(func() { w.source = &s })
 		copied, failure := w.fetch(ctx, s)
 		w.update(func() { w.source = nil })

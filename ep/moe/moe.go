@@ -58,8 +58,11 @@ func Serve(ctx context.Context, w *pg.World, model Model, passes <-chan Pass) (e
 	defer w.Close()
 	r, err := open(ctx, w, model, passes)
 	if err == nil {
-		defer r.weights.Close()
-		defer func() { r.lanes.close(err) }()
+		defer func() {
+			_ = w.Close() // first, so that the others do not wait for a load in progress
+			r.lanes.close(err)
+			_ = r.weights.Close()
+		}()
 		err = r.serve()
 	}
 	if err != nil {

@@ -281,7 +281,8 @@ class Repair:
         """Calls write, which puts another version of the weights into the slots that :meth:`select` gave. It must not use this object.
 
         All ranks call it between the same two steps, and then :meth:`sync`. Copies of the old version are discarded, and a replacement
-        with another version is refused. From then on, load must give the new version. If write raises an exception, this rank becomes a lost rank.
+        with another version is refused. From then on, load must give the new version.
+        If write raises an exception, this rank becomes a lost rank.
         """
         version, errors = _checks.number("serry.ep: weights_version", weights_version, 0, (1 << 64) - 1), list[BaseException]()
 

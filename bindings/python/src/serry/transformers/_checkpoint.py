@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -18,24 +18,25 @@ Rows = dict[torch.Tensor, dict[int, torch.Tensor]]
 class Checkpoint:
     """The files of a model, and the checksums that its experts had at the start. The checksums outlive the experts' holders."""
 
-    def __init__(self, state: State, is_founder: bool) -> None:
+    def __init__(self, state: State, share: Collection[int]) -> None:
+        """Computes the checksums of some experts. The other ranks compute the rest."""
         self._state = state
         self.checksums = [0] * state.layers[0].experts
         """0 is unknown."""
-        if is_founder and self._pretrained() is not None:
-            for expert, checksum in self._held():
-                self.checksums[expert] = checksum
+        for expert, checksum in self._held(share) if self._pretrained() is not None else ():
+            self.checksums[expert] = checksum
 
     def learn(self, checksums: Iterable[Sequence[int]]) -> None:
         """Takes each expert's checksum from the first rank that knows it."""
-        self.checksums = [next(filter(None, column), 0) for column in zip(*checksums, strict=True)] or self.checksums
+        self.checksums = [next(filter(None, column), 0) for column in zip(*checksums, strict=True)]
 
     def covers(self, experts: Sequence[int]) -> bool:
         return all(self.checksums[expert] for expert in experts)
 
     def check_unchanged(self) -> None:
         """Raises ValueError if this rank's experts have changed since the start. The lost ones most likely had too."""
-        if any(checksum != self.checksums[expert] for expert, checksum in self._held()):
+        known = [expert for expert, checksum in enumerate(self.checksums) if checksum]
+        if any(checksum != self.checksums[expert] for expert, checksum in self._held(known)):
             raise ValueError("the experts have changed since parallelize")
 
     def read(self, experts: Sequence[int]) -> Rows:
@@ -60,9 +61,10 @@ class Checkpoint:
     def _tensors(self) -> list[torch.Tensor]:
         return [t for layer in self._state.layers for t in layer.tensors()]
 
-    def _held(self) -> list[tuple[int, int]]:
-        tensors = [t.detach() for t in self._tensors()]
-        return [(expert, _checksum([t[row] for t in tensors])) for row, expert in enumerate(self._state.layers[0].held)]
+    def _held(self, experts: Collection[int]) -> list[tuple[int, int]]:
+        """Returns the checksums of those of some experts that this rank holds."""
+        tensors, rows = [t.detach() for t in self._tensors()], enumerate(self._state.layers[0].held)
+        return [(expert, _checksum([t[row] for t in tensors])) for row, expert in rows if expert in experts]
 
 
 def _checksum(rows: list[torch.Tensor]) -> int:

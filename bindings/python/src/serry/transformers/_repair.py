@@ -57,7 +57,8 @@ class Repairer:
         self._current = False
         self._loaded = set(state.layers[0].held)  # until then, the rows that came from the program's files
         self._weights: int | None = None
-        self._checkpoint = Checkpoint(state, is_founder=not replacement)
+        homes = _placement.place(state.layers[0].experts, team.size, options.replicas, dict.fromkeys(range(team.size), 0))
+        self._checkpoint = Checkpoint(state, [] if replacement else homes[team.rank])
         self.placement: Holdings = {}
         self.missing: list[int] = []
         """The experts for which the last repair found no holder, and which it could not read again. It has then changed nothing."""
@@ -116,8 +117,8 @@ class Repairer:
         """Reads this rank's part of the missing experts from the model's files. It returns None unless all ranks can."""
         if not self.missing:
             return {}
-        was_changed = any(report.trains or report.loads for report in reports.values() if report.current)
-        if was_changed or not self._checkpoint.covers(self.missing):
+        changed = [report.trains or report.loads for report in reports.values() if report.current]
+        if not changed or any(changed) or not self._checkpoint.covers(self.missing):
             return None
         rows = None
         try:
