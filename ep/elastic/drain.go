@@ -120,6 +120,8 @@ func (r roster) roomWithout(rank int) error {
 	case ranks < minRanks:
 		return fmt.Errorf("%w: without rank %d the world would be below its least size (SERRY_MIN_SIZE); "+
 			"add a rank first", ErrNoRoom, rank)
+	case slots < m.experts && replicas == 1 && len(m.replicas) > 0:
+		return fmt.Errorf("%w: without rank %d they have %d slots for %d experts; add slots or ranks", ErrNoRoom, rank, slots, m.experts)
 	case slots < need && len(m.replicas) > 0:
 		return fmt.Errorf("%w: without rank %d they can hold %d experts, but %d replicas of %d experts "+
 			"need %d; add slots or ranks", ErrNoRoom, rank, slots, replicas, m.experts, need)

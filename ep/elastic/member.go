@@ -32,6 +32,7 @@ type member struct {
 	slots           int
 	usesArrays      bool // its experts are in Config.Arrays
 	canLoad         bool // it has Config.Load or Config.LoadSlot
+	loadFailed      bool // it has failed to load one of the experts that are missing now
 	acceptsOne      bool // a drain may leave an expert with one replica
 	format          string
 	weights         uint64 // Config.WeightsVersion
@@ -97,7 +98,7 @@ func parseIndices(d *codec.Decoder, experts int) []int {
 
 func (m *member) flags() []*bool {
 	return []*bool{
-		&m.usesArrays, &m.canLoad, &m.acceptsOne, &m.rewritten, &m.avoidsSlow,
+		&m.usesArrays, &m.canLoad, &m.loadFailed, &m.acceptsOne, &m.rewritten, &m.avoidsSlow,
 		&m.lasting, &m.recovered, &m.draining, &m.leaving, &m.omitted,
 	}
 }

@@ -52,6 +52,7 @@ func (r roster) planLayer(p eplb.Problem) (eplb.Layout, error) {
 	if p.Tolerance < 1 { // a repair comes first, and makes the fewest copies
 		l = staying.spareSlowRanks(p, l)
 	}
+	staying.avoidFailedLoads(l, p)
 	holders, least := holdersOf(l, len(p.Loads)), r.keptInDrain()
 	for rank, m := range r {
 		if m.leaving {
@@ -60,6 +61,38 @@ func (r roster) planLayer(p eplb.Problem) (eplb.Layout, error) {
 		}
 	}
 	return l, nil
+}
+
+// avoidFailedLoads takes missing experts from ranks that have failed to load, and gives them to ranks that have not.
+// In exchange, such a rank gets an expert that it can copy.
+func (r roster) avoidFailedLoads(l eplb.Layout, p eplb.Problem) {
+	if !slices.ContainsFunc(r, func(m member) bool { return m.loadFailed }) {
+		return
+	}
+	held := holdersOf(p.Current, len(p.Loads))
+	mayLoad := func(rank int) bool { return !r[rank].loadFailed }
+	for e, planned := range holdersOf(l, len(p.Loads)) {
+		if len(held[e]) > 0 || len(planned) == 0 || slices.ContainsFunc(planned, mayLoad) {
+			continue
+		}
+		own, best, bestReplicas := l[planned[0]], (*int)(nil), 0
+		for rank, slots := range l {
+			for i, other := range slots {
+				replicas := len(l) + 1 // an empty slot is the best
+				if other != eplb.Empty && slices.Contains(own, other) {
+					replicas = 0
+				} else if other != eplb.Empty {
+					replicas = len(held[other])
+				}
+				if mayLoad(rank) && replicas > bestReplicas {
+					best, bestReplicas = &slots[i], replicas
+				}
+			}
+		}
+		if best != nil {
+			own[slices.Index(own, e)], *best = *best, e
+		}
+	}
 }
 
 // without returns a roster in which some more ranks count as lost.

@@ -19,6 +19,7 @@ func settle(t *testing.T, r roster, loads []int64) (_ *arrangement, lacking int)
 		p := s.propose(present, false)
 		require.LessOrEqual(t, p.health.Missing, present.health.Missing)
 		lacking += min(p.health.Missing, 1)
+		require.Less(t, lacking, 100)
 		present, r = p.arrangement, slices.Clone(p.roster)
 		tolerance := 1.0
 		if p.next == finished && !unbalanced {
@@ -41,6 +42,8 @@ func settle(t *testing.T, r roster, loads []int64) (_ *arrangement, lacking int)
 	}
 }
 
+const brokenStorage = "broken" // as the format of a member
+
 // obtain does what worker.run does.
 func (m *member) obtain(n needs, stalled bool) progress {
 	add := func(list []int) (added int) {
@@ -50,7 +53,11 @@ func (m *member) obtain(n needs, stalled bool) progress {
 		slices.Sort(m.replicas)
 		return added
 	}
-	if m.canLoad && len(n.missing) > 0 && (add(n.missing) > 0 || !stalled) {
+	if m.format == brokenStorage && len(n.missing) > 0 && len(m.replicas) < m.slots {
+		m.loadFailed = true
+		add(n.copies)
+		return failed
+	} else if m.canLoad && len(n.missing) > 0 && (add(n.missing) > 0 || !stalled) {
 		return paused
 	} else if add(n.copies) < len(n.copies) || len(n.missing) > 0 {
 		return full
@@ -87,11 +94,18 @@ func TestTightLayoutsRestoreEveryExpert(t *testing.T) {
 				require.True(t, lacking == 0 && a.roster.released(victim), "%d experts in %d by %d slots", experts, ranks, slots)
 			} else {
 				r[victim], r[random.IntN(ranks)] = member{}, member{}
+				rounds := 4
+				if live := r.live(); turn%3 == 1 {
+					r[live[random.IntN(len(live))]].format, rounds = brokenStorage, 30
+				}
 				a, lacking = settle(t, r, loads)
 				require.Equal(t, len(r.live())*slots < experts, a.health.NoRoom)
-				require.True(t, a.health.NoRoom || a.health.Missing == 0 && lacking <= 4, "%+v after %d", a.health, lacking)
+				require.True(t, a.health.NoRoom || a.health.Missing == 0 && lacking <= rounds, "%+v after %d", a.health, lacking)
 			}
 			r = slices.Clone(a.roster)
+			for rank := range r {
+				r[rank].format, r[rank].loadFailed = "", false
+			}
 		}
 	}
 }

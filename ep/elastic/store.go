@@ -7,6 +7,7 @@ import (
 	"runtime/debug"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/weights/verified"
@@ -52,9 +53,10 @@ type store struct {
 
 	arrays *arrays // nil without Config.Arrays
 
-	serving []memory // the experts that the program sees, by replica.index; only Sync changes it
-	retired []held   // experts that the placement no longer has on this rank; the next Sync frees them
-	freeing sync.WaitGroup
+	serving    []memory    // the experts that the program sees, by replica.index; only Sync changes it
+	retired    []held      // experts that the placement no longer has on this rank; the next Sync frees them
+	loadFailed atomic.Bool // see member.loadFailed
+	freeing    sync.WaitGroup
 
 	directory   directory
 	published   []byte         // its contents

@@ -154,6 +154,9 @@ func (m *Manager) install(p *proposal, busy bool) {
 	} else {
 		p.placements = m.serving.placements
 	}
+	if status.Missing == 0 {
+		m.store.loadFailed.Store(false)
+	}
 	m.serving = p.arrangement
 	m.store.serve(p.roster[rank].replicas, p.retires)
 	before := m.drain

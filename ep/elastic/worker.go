@@ -19,6 +19,7 @@ import (
 
 const (
 	chunkTimeout = 10 * time.Second
+	slowLoad     = 20 * time.Second
 	// retryAfter is how long a rank waits before it reports a failed fetch. The report makes all ranks plan again, so this limits how often
 	// they do.
 	retryAfter = time.Second
@@ -156,6 +157,9 @@ func (w *worker) run(ctx context.Context, n needs, stalled bool) progress {
 		if len(n.missing) > 0 && time.Since(tried) >= retryAfter {
 			var noSlot bool
 			loaded, noSlot = w.obtainAll(ctx, n.missing, ready)
+			if loaded == failed {
+				w.store.loadFailed.Store(true)
+			}
 			if noSlot && !stalled || slices.ContainsFunc(n.missing, w.store.has) {
 				return paused
 			}
@@ -260,7 +264,9 @@ func (w *worker) load(ctx context.Context, index int) (_ memory, sum uint32, err
 		}
 		w.store.free(witness, loaded)
 	}
+	slow := time.AfterFunc(slowLoad, func() { w.log.Warn("still loading "+name, "after", slowLoad) })
 	loaded, err := w.store.load(ctx, index)
+	slow.Stop()
 	if err != nil {
 		return memory{}, 0, err
 	}

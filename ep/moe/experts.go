@@ -1,7 +1,6 @@
 package moe
 
 import (
-	"cmp"
 	"fmt"
 	"runtime/debug"
 	"slices"
@@ -85,9 +84,9 @@ func (e *experts) callOn(layer int, h ep.Handle, y ep.Tensor, b ep.Block) error 
 	return e.call(layer, b.Expert, rows, y)
 }
 
-// compute runs this rank's experts. An expert that fails gets each source's rows separately. If it fails again,
-// compute returns those sources, and the first error.
-func (e *experts) compute(layer int, h ep.Handle, y ep.Tensor) (culprits []int, err error) {
+// compute runs this rank's experts. An expert that fails gets each source's rows separately. For those
+// on which it fails again, compute returns an error, by source.
+func (e *experts) compute(layer int, h ep.Handle, y ep.Tensor) (culprits map[int]error) {
 	for _, b := range h.Blocks() {
 		if b.Count == 0 || e.callOn(layer, h, y, b) == nil {
 			continue
@@ -98,11 +97,14 @@ func (e *experts) compute(layer int, h ep.Handle, y ep.Tensor) (culprits []int, 
 				end++
 			}
 			if failure := e.callOn(layer, h, y, ep.Block{Expert: b.Expert, Offset: first, Count: end - first}); failure != nil {
-				culprits, err = append(culprits, int(sources[first])), cmp.Or(err, failure)
+				if culprits == nil {
+					culprits = map[int]error{}
+				}
+				culprits[int(sources[first])] = failure
 			}
 		}
 	}
-	return culprits, err
+	return culprits
 }
 
 // probe runs some experts on a row of zeros, and returns 1 for each expert that works. If all fail, it also returns an error.

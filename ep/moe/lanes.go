@@ -116,6 +116,8 @@ func (ls *lanes) run(l *lane, pass Pass) {
 			return fmt.Errorf("moe: the layer is %d: want 0 to %d", layer, ls.layers-1)
 		case out == nil || in.Routing != nil:
 			return errors.New("moe: a Step needs an Output, and takes no Batch.Routing")
+		case len(in.Weights) == 0 && len(in.X.Data) > 0:
+			return errors.New("moe: the batch has no weights: give one for each of Batch.Experts")
 		}
 		send(event{lane: l, request: request{layer, in, out}})
 		select {

@@ -37,7 +37,8 @@ type Model struct {
 // A Pass takes one batch through the model. It calls step for each layer, and may skip layers, start again, or return at
 // any time. It runs on its own goroutine, beside Model.Expert and at most one other Pass. A panic ends only the Pass.
 //
-// All ranks wait while a Pass computes between two layers, but for at most a second. It then joins a later round.
+// While a Pass computes between two steps, all ranks wait for it. After a second they go on without it, and it
+// continues later.
 type Pass func(step Step)
 
 // Step sends a batch to its experts in one layer, and returns when out has their weighted sums. It waits while a lost

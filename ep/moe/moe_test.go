@@ -216,6 +216,18 @@ func TestBadBatchesFailAlone(t *testing.T) {
 		}
 		require.NoError(t, errors.Join(waits[0](), waits[1]()), want)
 	}
+	var waits []func() error
+	for rank, want := range []string{"a bad row", "a worse row"} { // each gets its own cause, also in the same step
+		in := c.batch(random, 1)
+		ep.As[float32](in.X.Data)[0] = float32(poison * (1 + rank))
+		waits = append(waits, c.begin(rank, func(step Step) error {
+			for range 20 {
+				assert.ErrorContains(t, c.checked(step, 0, in), want)
+			}
+			return nil
+		}))
+	}
+	require.NoError(t, errors.Join(waits[0](), waits[1]()))
 	var kept Step
 	for _, end := range []func(){func() { panic("a bug") }, runtime.Goexit, func() {}} {
 		c.ranks[1].passes <- func(step Step) {
@@ -325,6 +337,24 @@ func TestMissingExpertsFailStepsClearly(t *testing.T) {
 	require.Eventually(t, func() bool { return c.pass(0) == nil }, limit, 10*time.Millisecond)
 }
 
+func TestOtherRanksLoadWhatOneCannot(t *testing.T) {
+	long.Slow(t)
+	var broken atomic.Bool
+	c := newCluster(t, 4, sizes{Layers: 2, Experts: 9, TopK: 9, Slots: 3, Arrays: true}, pg.Options{}, func(rank int, m *Model) {
+		load := m.Weights.LoadSlot
+		m.Weights.LoadSlot = func(ctx context.Context, layer, expert, slot int) error {
+			if broken.Load() && rank != 0 {
+				return errors.New("this rank's disk is gone")
+			}
+			return load(ctx, layer, expert, slot)
+		}
+	})
+	require.NoError(t, c.pass(0))
+	broken.Store(true)
+	c.kill(3)
+	require.NoError(t, c.pass(1))
+}
+
 // Idle ranks poll rarely, and a request does not wait for a poll.
 func TestIdleRanksAreWoken(t *testing.T) {
 	c := newCluster(t, 3, small, pg.Options{}, func(_ int, m *Model) { m.Weights.RebalanceEvery = -1 })
@@ -364,6 +394,7 @@ func TestBadModelsAreRefused(t *testing.T) {
 		"sets GPU":            func(m *Model) { m.Shape.Layout = ep.PerRank },
 		"Config.Load is nil":  func(m *Model) { m.Weights.Load = nil },
 		"neither LoadSlot":    func(m *Model) { m.Weights.Load, m.Weights.Arrays = nil, [][][]byte{} },
+		"raise Slots":         func(m *Model) { m.Weights.Slots = 7 },
 		"Config.Slots is 0":   func(m *Model) { m.Weights.Slots = 0 },
 	} {
 		c := newCluster(t, 1, small, pg.Options{}, func(_ int, m *Model) { change(m) })

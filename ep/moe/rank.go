@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"time"
 
 	"github.com/serry-project/serry/ep"
@@ -28,7 +29,8 @@ type rank struct {
 	lastRound    time.Duration // how long the layers took
 	status       elastic.Status
 	missingSince time.Time // since when Status.Missing has not fallen
-	warned       bool      // of a refused drain
+	refusedAt    time.Time // when its drain was first refused
+	warned       bool      // of that
 	demand       [2]int64  // the most batches of any rank, and minus the first layer that one needs
 }
 
@@ -90,6 +92,11 @@ func (r *rank) sync() error {
 	for i := 0; i < len(r.layers) && status.Changed && err == nil; i++ {
 		err = r.layers[i].SetPlacement(r.weights.Placement(i))
 	}
+	neverFitted := status.NoRoom && r.status.Version == 0 && !r.world.Joined().Replacement
+	if neverFitted && !slices.Contains(r.weights.Speeds(), 0) {
+		return fmt.Errorf("the %d ranks have too few slots for the %d experts of a layer; raise Slots, or add ranks",
+			r.world.Size(), r.experts.Shape.Experts)
+	}
 	progressed := status.Missing < r.status.Missing || r.status.NoRoom
 	if r.status.Missing == 0 || progressed {
 		r.missingSince = time.Now()
@@ -98,6 +105,9 @@ func (r *rank) sync() error {
 	return err
 }
 
+// stopSpread is how far apart the ranks of a job may be told to stop. The first ones find no room for a drain.
+const stopSpread = 2 * time.Second
+
 // drained reports whether this rank may leave. Its own passes end first, because the other ranks may be leaving too.
 func (r *rank) drained() bool {
 	r.lanes.incoming = nil
@@ -105,7 +115,10 @@ func (r *rank) drained() bool {
 		return false
 	}
 	done, err := r.weights.Drain()
-	if err != nil && !r.warned {
+	if err != nil && r.refusedAt.IsZero() {
+		r.refusedAt = time.Now()
+	}
+	if err != nil && !r.warned && time.Since(r.refusedAt) > stopSpread {
 		r.warned = true
 		r.log.Warn("this rank cannot drain yet, and goes on serving", "error", err)
 	}
@@ -117,10 +130,10 @@ func (r *rank) refusal() error {
 	timeout := r.world.Options().Timeout
 	switch {
 	case r.status.NoRoom:
-		return fmt.Errorf("%w: the remaining ranks have too few slots for %d of them; replace the lost ranks",
-			ErrUnavailable, r.status.Missing)
+		return fmt.Errorf("%w: the remaining ranks have too few slots for the %d experts of a layer; replace the lost ranks",
+			ErrUnavailable, r.experts.Shape.Experts)
 	case r.status.Missing > 0 && time.Since(r.missingSince) > timeout:
-		return fmt.Errorf("%w: %d have not been loaded again within %v; the ranks' logs show any errors",
+		return fmt.Errorf("%w: %d, in all layers, have not been loaded again within %v; the ranks' logs show any errors",
 			ErrUnavailable, r.status.Missing, timeout)
 	}
 	return nil
