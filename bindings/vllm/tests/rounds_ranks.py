@@ -26,7 +26,14 @@ HANGS = {"boundary": (serry, "boundary"), "sync": (serry.ep.Repair, "sync"), "la
 done, missing_seen = FORK.Event(), FORK.Event()
 
 
-class Forgetful(Shares):
+class Tight(Shares):
+    """One rank cannot hold all experts, as with four ranks or more."""
+
+    def slots(self, experts):
+        return 4
+
+
+class Forgetful(Tight):
     """Stands for experts that had moved to the dead ranks: their replacements do not bring them."""
 
     def of(self, rank, experts):
@@ -99,9 +106,9 @@ def ends(process, code):
 if __name__ == "__main__":
     torch.set_num_threads(1)
     _rounds.PAUSE = 0.005
-    whole, forgetful = Shares(1, 3, 2), Forgetful(1, 3, 2)
+    whole, forgetful = Tight(1, 3, 2), Forgetful(1, 3, 2)
     if sys.argv[3:]:
-        ends([start(rank, whole, False) for rank in range(3)][0], 0)
+        ends([start(rank, Shares(1, 3, 2), False) for rank in range(3)][0], 0)
         sys.exit()
     first = [start(rank, whole, False) for rank in (1, 2)]
     survivor = start(0, whole, False, [p.pid for p in first])
