@@ -32,7 +32,8 @@ func (h Handle) enter() (s *stepState, lock *progress, err error) {
 		lock = h.s.b.progress
 		lock.enter()
 	}
-	switch s = h.peek(); {
+	s = h.peek()
+	switch {
 	case s == nil:
 		err = ErrStale
 	case s.err == nil && s.used:

@@ -412,6 +412,7 @@ func FuzzParseMember(f *testing.F) {
 		if m.parse(b, &member{}) == nil && m.layers*m.experts < 1<<16 {
 			require.Equal(t, b, m.encode(nil))
 			require.Len(t, roster{m}.layouts(), m.layers)
+			require.Len(t, parseLoads(m.loads, 3), 3)
 			known, _, err := roster{m}.check(parseChecksums(m.checksums))
 			require.True(t, err != nil || len(known) == m.layers*m.experts)
 		}

@@ -3,6 +3,7 @@ package elastic
 import (
 	"cmp"
 	"context"
+	"encoding/binary"
 	"fmt"
 	"slices"
 
@@ -37,14 +38,14 @@ func (m *Manager) describeSelf(complete bool) (_ member, err error) {
 }
 
 // gather collects all members. If donor is not -1, a rank has joined: all ranks then send their holdings, and
-// the donor also sends the checksums.
+// the donor also sends the checksums and the loads.
 func (m *Manager) gather(ctx context.Context, donor int) (roster, error) {
 	self, err := m.describeSelf(donor >= 0)
 	if err != nil {
 		return nil, err
 	}
 	if donor == m.group.Rank() {
-		self.checksums = m.last.checksums.encode()
+		self.checksums, self.loads = m.last.checksums.encode(), encodeLoads(m.last.loads)
 	}
 	m.send = self.encode(m.send[:0])
 	sizes := make([]int64, m.group.Size())
@@ -78,10 +79,11 @@ func (m *Manager) exchange(ctx context.Context, donor int) (s survey, err error)
 		return s, err
 	}
 	known, running := m.last.checksums, slices.IndexFunc(s.roster, func(m member) bool { return m.version > 0 })
+	s.loads = m.last.loads
 	if donor >= 0 && running > donor { // the donor was lost meanwhile
 		return m.exchange(ctx, running)
 	} else if m.status.Version == 0 && running >= 0 {
-		known = parseChecksums(s.roster[running].checksums)
+		known, s.loads = parseChecksums(s.roster[running].checksums), parseLoads(s.roster[running].loads, len(m.counts))
 	}
 	known, joiner, err := s.roster.check(known)
 	if err = cmp.Or(err, s.roster.checkSpareSlots()); err != nil {
@@ -102,4 +104,23 @@ func (m *Manager) exchange(ctx context.Context, donor int) (s survey, err error)
 	}
 	s.checksums = known
 	return s, nil
+}
+
+// encodeLoads writes varints, because most loads are small.
+func encodeLoads(loads []int64) []byte {
+	b := make([]byte, 0, 2*len(loads))
+	for _, n := range loads {
+		b = binary.AppendVarint(b, n)
+	}
+	return b
+}
+
+// parseLoads returns n loads. Those that b lacks are 0.
+func parseLoads(b []byte, n int) []int64 {
+	loads := make([]int64, n)
+	for i := range loads {
+		load, size := binary.Varint(b)
+		loads[i], b = load, b[max(size, 0):]
+	}
+	return loads
 }

@@ -3,6 +3,7 @@ package elastic
 import (
 	"context"
 	"log/slog"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -175,11 +176,15 @@ func TestChecksumsReachJoiners(t *testing.T) {
 	t.Parallel()
 	c := newTight(t)
 	c.stored.Store(7)
+	c.ranks[2].Observe(0, slices.Repeat([]int32{3}, 1<<20))
 	c.kill(0)
 	c.kill(1)
 	require.Equal(t, Status{Missing: 2, NoRoom: true, Busy: true, Changed: true, Version: c.ranks[2].status.Version + 1}, c.sync())
+	c.sync() // gathers the loads
 	require.ErrorContains(t, c.replace(0, []int{1}), "different weights for expert 1 of layer 0 than the group has served")
 	require.NoError(t, c.replace(0, nil))
+	require.Equal(t, c.ranks[2].Loads(0), c.ranks[0].Loads(0), "programs choose primaries by them")
+	require.Positive(t, c.ranks[0].Loads(0)[3])
 	c.kill(2) // no founder is left
 	require.NoError(t, c.replace(1, nil))
 	c.requireRefusal()

@@ -56,6 +56,7 @@ type member struct {
 	holdings
 	news      []byte // the checksums of its replicas that the group may not know, encoded
 	checksums []byte // all of the group's, encoded, if this rank passes them on to ranks that have joined
+	loads     []byte // likewise, so that Manager.Loads is equal on all ranks
 }
 
 // holdings lists experts as ascending values of replica.index. It is sent only if it has changed, or if a rank
@@ -85,7 +86,8 @@ func (h *holdings) drop(surplus func(index int) bool) {
 // parseIndices reads a list of experts of a model that has so many in all its layers.
 func parseIndices(d *codec.Decoder, experts int) []int {
 	n := int(d.U32())
-	if d.Bad = d.Bad || n > min(experts, len(d.Rest)); d.Bad {
+	d.Bad = d.Bad || n > min(experts, len(d.Rest))
+	if d.Bad {
 		return nil
 	}
 	list := make([]int, n)
@@ -124,6 +126,7 @@ func (m *member) encode(e codec.Encoder) []byte {
 	e.U32(m.directory.checksum)
 	e.Bytes(m.news)
 	e.Bytes(m.checksums)
+	e.Bytes(m.loads)
 	for _, flag := range m.flags() {
 		e.Bool(*flag)
 	}
@@ -144,7 +147,7 @@ func (m *member) encode(e codec.Encoder) []byte {
 
 var errMalformed = errors.New("its message is malformed; call Sync at the same point on all ranks")
 
-// parse reads a member whose rank was last in the previous roster. m.news and m.checksums point into b.
+// parse reads a member whose rank was last in the previous roster. Its byte slices point into b.
 func (m *member) parse(b []byte, last *member) error {
 	d := codec.Decoder{Rest: b}
 	*m = member{
@@ -154,7 +157,7 @@ func (m *member) parse(b []byte, last *member) error {
 		speed: int(d.U8()), minRanks: int(d.U32()),
 	}
 	m.directory = directory{transfer.Key{ID: d.U64(), Secret: d.U64()}, d.U32(), d.U32()}
-	m.news, m.checksums = d.Bytes(), d.Bytes()
+	m.news, m.checksums, m.loads = d.Bytes(), d.Bytes(), d.Bytes()
 	for _, flag := range m.flags() {
 		v := d.U8()
 		*flag, d.Bad = v == 1, d.Bad || v > 1

@@ -72,7 +72,8 @@ func (s survey) propose(present *arrangement, primaryOnly bool) proposal {
 		p.next = finished
 	}
 	p.arrangement = arrange(r, primaryOnly)
-	if p.stalled = p.next == resume && p.sameReplicas(present); p.stalled && crowded {
+	p.stalled = p.next == resume && p.sameReplicas(present)
+	if p.stalled && crowded {
 		p.next, p.stalled = finished, false
 	}
 	p.preferHosts(s.loads)

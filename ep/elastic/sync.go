@@ -62,7 +62,6 @@ func (m *Manager) update(ctx context.Context, due agenda) error {
 	}
 	s.regrouped, s.examine = due.regroup || !s.roster.sameRanks(m.last.roster), due.examine
 	m.worker.abandon(s.roster)
-	s.loads = m.last.loads
 	m.last, m.preparing, m.self.rewritten, m.status.Busy = s, nil, false, true
 	if s.regrouped {
 		s.roster.grantDrains()
@@ -72,13 +71,14 @@ func (m *Manager) update(ctx context.Context, due agenda) error {
 		m.repairing = true
 		m.install(&proposal{arrangement: arrange(s.roster, m.cfg.PrimaryOnly), differs: true, next: repair}, true)
 	}
-	if m.needsLoads = s.regrouped || s.examine || anySlow(s.roster.speeds()); !m.needsLoads {
+	m.needsLoads = s.regrouped || s.examine || anySlow(s.roster.speeds())
+	if !m.needsLoads {
 		m.propose()
 	}
 	return nil
 }
 
-// gatherLoads completes a survey. It has a Sync of its own, so that no Sync takes long.
+// gatherLoads completes the last survey. It has a Sync of its own, so that no Sync takes long.
 func (m *Manager) gatherLoads(ctx context.Context) error {
 	loads := make([]int64, len(m.counts))
 	if _, err := m.group.AllReduce(ctx, pg.I64(loads), pg.I64(m.counts), pg.Sum); err != nil {

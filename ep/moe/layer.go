@@ -74,7 +74,8 @@ func (r *rank) attempt(layer int, steps []step, repeated bool) (err error) {
 	}
 	for _, s := range due {
 		s.culprits = nil
-		if s.err = s.handle.Recv(r.ctx); s.err == nil {
+		s.err = s.handle.Recv(r.ctx)
+		if s.err == nil {
 			s.err = r.combine(layer, s)
 		}
 	}
@@ -93,7 +94,8 @@ func (r *rank) combine(layer int, s *step) error {
 	if err != nil {
 		return s.handle.Fail(r.ctx, err)
 	}
-	if s.culprits = r.experts.compute(layer, s.handle, y); s.culprits != nil {
+	s.culprits = r.experts.compute(layer, s.handle, y)
+	if s.culprits != nil {
 		return s.handle.Fail(r.ctx, errors.New("an expert has failed"))
 	}
 	return s.handle.StartCombineTensor(r.ctx, y, nil)

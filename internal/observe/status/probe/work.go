@@ -34,7 +34,8 @@ func DecodeWork(d *codec.Decoder) status.Work {
 		Share: float64(d.U64()) / 1e9, RowsPerSecond: float64(d.U64()) / 1e3,
 		Busiest: int(int32(d.U32())), Speed: int(d.U8()),
 	}
-	if w.OneSource = w.Busiest == epport.OneSource; w.OneSource {
+	w.OneSource = w.Busiest == epport.OneSource
+	if w.OneSource {
 		w.Busiest = -1
 	}
 	return w
