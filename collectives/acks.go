@@ -17,6 +17,13 @@ const (
 	ackPatience = 10
 )
 
+// The flags of a wire.KindDone frame.
+const (
+	flagAsk   = 1 << iota // the sender wants the frames of the operations up to Seq directly (ask.go)
+	flagHost              // all members of the sender's host have completed operation Seq (hostacks.go)
+	flagOffer             // the sender is the gateway for the receiver's host, in this version
+)
+
 // peerAcks is what a remote member has been told of this rank's progress. The event loop owns the fields that are not atomic.
 //
 // Every frame carries its sender's progress, so a member that gets data in each operation lacks only the last one. Its acknowledgement is
@@ -48,18 +55,28 @@ func (c *Comm) Acknowledge() (unfinished, more bool) {
 		c.nextAck = 0
 		return false, false
 	}
+	telling := c.reportedDone.Load() < c.toTell.Load() // a link was full in Tell
+	byHost, sentByHost := false, false
+	if !telling {
+		byHost, sentByHost = c.hostAcks.advance(v, done)
+	}
 	spareBuffers := c.cfg.Shape.Depth > 2 // otherwise the member's next operation may need the last acknowledgement
 	for budget := max(leastAcks, (len(v.remotes)+AckTurns-1)/AckTurns); c.nextAck < len(v.remotes); c.nextAck++ {
 		if budget == 0 {
 			return true, true
 		}
 		p := v.remotes[c.nextAck]
-		if p.acks.sent >= done || spareBuffers && p.acks.putOff(done) {
+		if p.acks.sent >= done {
+			continue
+		}
+		if asked := p.asked.Load() > p.acks.sent; !asked && (byHost || spareBuffers && p.acks.putOff(done)) {
 			continue
 		}
 		budget--
-		if c.acknowledge(p, v, done) {
+		if c.acknowledge(p, v, done, telling) {
 			p.acks.sent = done
+		} else {
+			sentByHost = false
 		}
 	}
 	c.nextAck = 0
@@ -67,12 +84,16 @@ func (c *Comm) Acknowledge() (unfinished, more bool) {
 		done = min(done, p.acks.sent)
 	}
 	raise(&c.reportedDone, done)
-	return false, true
+	return false, !sentByHost
 }
 
-// acknowledge sends this rank's progress to one member. It returns false if the link was full.
-func (c *Comm) acknowledge(p *peer, v *Version, done uint64) bool {
+// acknowledge sends this rank's progress to one member. With asks, that member must answer with its own directly, and
+// not by host. It returns false if the link was full.
+func (c *Comm) acknowledge(p *peer, v *Version, done uint64, asks bool) bool {
 	f := device.Frame{}
 	f.Kind, f.Version, f.Seq = wire.KindDone, v.Epoch, done
+	if asks && v.hosts != nil {
+		f.Flags = flagAsk
+	}
 	return !errors.Is(c.outbox.send(p, &f), device.ErrFull)
 }

@@ -38,6 +38,8 @@ type peer struct {
 	done atomic.Uint64 // for a remote member: the last operation that it has reported complete
 	acks peerAcks
 
+	asked atomic.Uint64 // the last operation whose frames it wants directly (ask.go)
+
 	idleQueues []device.Queue // queues of Member.Remote that can be reused; owned by the driver
 	landing    device.Landing // the receives that a schedule has posted for this member's frames
 	streams    device.Landing // the receives that are posted for its streams (instream.go)
@@ -68,7 +70,8 @@ type Version struct {
 	locals       []*peer
 	lowerRemotes int // the number of remote members with a lower rank than this one
 	digest       uint64
-	multiHost    bool // the members are on several hosts
+	multiHost    bool     // the members are on several hosts
+	hosts        *hostMap // nil if the members send all frames directly
 	next         atomic.Pointer[Version]
 
 	planner, gpuPlanner *plan.Planner
@@ -149,7 +152,9 @@ type Comm struct {
 
 	failed       atomic.Bool
 	entered      atomic.Uint64 // the stamp of the last operation that had to wait for its staging buffer to become free
-	reportedDone atomic.Uint64 // the last completed operation that the remote members have been told of
+	reportedDone atomic.Uint64 // the last completed operation that the remote members have been told of directly
+	toTell       atomic.Uint64 // the last that Tell has tried to send
+	toldAsking   atomic.Uint64 // the last that it has sent with a request for an answer
 	nextAck      int           // the index among the remote members at which Acknowledge goes on; owned by the event loop
 
 	status      statusPage
@@ -187,6 +192,7 @@ func New(cfg Config, epoch, done uint64, members []Member) (*Comm, error) {
 	c.init()
 	c.paths.init(&c.common)
 	c.reportedDone.Store(done)
+	c.toldAsking.Store(done)
 	v := c.version(nil, epoch, done, members)
 	c.first.Store(v)
 	c.cur.Store(v)
@@ -235,7 +241,7 @@ func (c *Comm) version(before *Version, epoch, from uint64, members []Member) *V
 			}
 		}
 	}
-	v.digest = v.Active.Digest()
+	v.digest, v.hosts = v.Active.Digest(), mapHosts(v, c.cfg.Rank, c.cfg.Group)
 	c.own.allLocalEpoch.Store(v.allLocalEpoch())
 	return v
 }
@@ -278,6 +284,7 @@ func (c *Comm) Untold() bool {
 // Tidy drops the versions that no member needs, and frees memory that was not used since the last call. It reports whether a later call may
 // free more.
 func (c *Comm) Tidy() bool {
+	c.hostAcks.read(c.cur.Load())
 	c.trim()
 	c.inbox.collect(c.cur.Load())
 	more := c.inbox.tidy()
@@ -288,7 +295,7 @@ func (c *Comm) Tidy() bool {
 func (c *Comm) Done() uint64 { return c.own.done.Load() }
 
 // Install ends the current version at the cut, starts the next one, and wakes the waiters. If fail is not empty, the group fails
-// permanently with that reason.
+// permanently with that reason. Acknowledge must be called afterwards, since those of a host count only in their version.
 func (c *Comm) Install(epoch, cut uint64, members []Member, fail string) *Version {
 	before := c.cur.Load()
 	v := c.version(before, epoch, cut, members)
@@ -343,7 +350,8 @@ func (c *Comm) rearm(v *Version) {
 	for {
 		w := c.control.Load()
 		d := controlWord(w)
-		if d.generation() == c.generation && !behind(d.epoch(), v.Epoch, epochBits) ||
+		reached := d.epoch() != 0 && !behind(d.epoch(), epochTag(v.Epoch), epochBits)
+		if d.generation() == c.generation && reached ||
 			d.generation() != c.generation && !behind(d.generation(), c.generation, generationBits) {
 			return
 		}
@@ -355,7 +363,7 @@ func (c *Comm) rearm(v *Version) {
 
 // isCurrent reports whether a control word still belongs to this group, and to version v.
 func (c *Comm) isCurrent(d controlWord, v *Version) bool {
-	return d.generation() == c.generation && d.epoch() == v.Epoch&(1<<epochBits-1)
+	return d.generation() == c.generation && d.epoch() == epochTag(v.Epoch)
 }
 
 // CloseWord stops all decisions on this host until the view of the given epoch is installed. It returns, by rank, the last operation from
@@ -456,6 +464,7 @@ func (c *Comm) Reopen(installed uint64) {
 // told of this rank's progress.
 func (c *Comm) Finished() bool {
 	v, done := c.cur.Load(), c.own.done.Load()
+	c.hostAcks.read(v)
 	for _, p := range v.remotes {
 		if p.done.Load() < done {
 			return false

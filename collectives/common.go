@@ -27,6 +27,9 @@ type common struct {
 	// the stamp of the exchange that waits for the local members before it sends anything (Blocks.BeforeSend)
 	preparing atomic.Uint64
 
+	// the last operation for which this rank has asked the remote members to send directly (ask.go)
+	askedFor atomic.Uint64
+
 	scratch *blocks.Pool // scratch memory for schedules that stays registered for RDMA between operations; nil without RDMA
 
 	copier    copier
@@ -35,6 +38,9 @@ type common struct {
 	forwarder forwarder
 	reader    reader
 	waker     waker
+	gateway   gateway
+	board     board
+	hostAcks  hostAcks
 }
 
 // init sets up the embedded helpers, and gives them their references to each other.
@@ -42,6 +48,8 @@ func (c *common) init() {
 	c.copier.common, c.outbox.common, c.forwarder.common = c, c, c
 	c.inbox = inbox{common: c, parts: map[inKey]*part{}, holds: map[inKey]struct{}{}, messages: map[messageKey]message{},
 		streams: map[inKey]*inStream{}}
+	c.board.common, c.hostAcks.common = c, c
+	c.gateway = gateway{common: c, offers: make([]atomic.Uint64, c.size)}
 	c.reader = reader{common: c, onCompletion: c.waker.notify}
 	c.waker.common, c.waker.parking.wakes = c, make(chan struct{}, 1)
 	c.waker.gen, c.waker.waiters = c.mem.Word32(c.cfg.Words, c.controlOffset+128), c.mem.Word32(c.cfg.Words, c.controlOffset+256)
@@ -60,6 +68,15 @@ func (c *common) bind(p *peer) (*area, error) {
 		p.area.Store(a)
 	}
 	return a, nil
+}
+
+// areaOf returns the area of this rank or of a local member, or nil if the member has not created it yet.
+func (c *common) areaOf(p *peer) *area {
+	if p.Rank == c.cfg.Rank {
+		return c.own
+	}
+	a, _ := c.bind(p)
+	return a
 }
 
 func (c *common) stagingOf(a *area, o *Op) *stagingBuffer { return &a.staging[o.stagingIndex] }
@@ -96,6 +113,9 @@ func (c *common) arrive(o *Op) Status {
 		var h header
 		if p.Arena == nil {
 			q, complete := c.inbox.announced(p.Rank, o)
+			if q == nil && c.board.fetch(v, p, o.key()) {
+				q, complete = c.inbox.announced(p.Rank, o)
+			}
 			if q == nil {
 				return Blocked
 			}

@@ -49,8 +49,16 @@ const (
 	decSeqBits     = 14 // the low bits of the sequence number suffice, because far fewer operations can be outstanding
 )
 
+// epochTag returns the epoch field of a control word. It wraps around to 1, because 0 marks a word that no version has used.
+func epochTag(epoch uint64) uint64 {
+	if epoch < 1<<epochBits {
+		return epoch
+	}
+	return (epoch-1)%(1<<epochBits-1) + 1
+}
+
 func decided(generation, epoch, seq uint64) controlWord {
-	return controlWord(generation<<48 | epoch&(1<<epochBits-1)<<30 | seq&(1<<decSeqBits-1)<<16)
+	return controlWord(generation<<48 | epochTag(epoch)<<30 | seq&(1<<decSeqBits-1)<<16)
 }
 
 func (d controlWord) generation() uint64 { return uint64(d) >> 48 }

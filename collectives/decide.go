@@ -16,28 +16,84 @@ func (c *Comm) heldByAll(o *Op) bool {
 		return true
 	}
 	if o.held == 0 {
-		o.held = 1
-		c.stagingOf(c.own, o).hold.Store(stampOf(v.Epoch, o.Seq)<<stampShift | 1)
+		c.hold(o)
+	}
+	if !c.announceHold(o) {
+		return false
+	}
+	for _, p := range v.locals {
+		if a := p.area.Load(); a == nil || c.stagingOf(a, o).hold.Load() != o.key().mark() {
+			return false
+		}
+	}
+	for o.heldBy < len(v.remotes) && c.remoteHolds(v, v.remotes[o.heldBy], o.key()) {
+		o.heldBy++
+	}
+	if o.heldBy < len(v.remotes) {
+		return false
+	}
+	if v.hosts != nil && c.gateway.update(v, o.key(), stageHolds) { // the event loop no longer does that after this operation
 		c.waker.wakeWaiters()
 	}
+	return true
+}
+
+// hold joins the completion hop on this host. Each member looks at the others after it has stored its own word, so at
+// least one finds that it is the last. That one speaks for the host.
+func (c *Comm) hold(o *Op) {
+	v := o.Ver
+	o.held, o.speaks = 1, true
+	c.stagingOf(c.own, o).hold.Store(o.key().mark())
+	if v.hosts == nil {
+		c.waker.wakeWaiters()
+		return
+	}
+	o.speaks = !v.hosts.shares || c.gateway.hostReached(v, o.key(), stageHolds)
+	c.gateway.arrived(o, stageHolds)
+}
+
+// announceHold sends the hold to the remote members that need it from this rank, and reports whether the links have taken all.
+func (c *Comm) announceHold(o *Op) bool {
+	v := o.Ver
+	var holders rankSet
 	for ; o.held <= len(v.remotes); o.held++ {
-		if err := c.outbox.send(v.remotes[o.held-1], c.outbox.frameOf(o, wire.KindHold)); errors.Is(err, device.ErrFull) {
+		p := v.remotes[o.held-1]
+		viaGateway := v.hosts != nil && c.gateway.open(v, v.hosts.of[p.Rank]) && p != v.hosts.of[p.Rank].entrance
+		if (!o.speaks || viaGateway) && p.asked.Load() < o.Seq {
+			continue
+		}
+		if v.hosts != nil && holders == nil {
+			holders = c.localHolders(o)
+		}
+		f := c.outbox.frameOf(o, wire.KindHold)
+		f.Payload, f.Total = holders, uint64(len(holders))
+		if errors.Is(c.outbox.send(p, f), device.ErrFull) {
 			c.waker.retryWithin(fullWait)
 			return false
 		}
 	}
-	for _, p := range v.locals {
-		a := p.area.Load()
-		if a == nil || c.stagingOf(a, o).hold.Load() != stampOf(v.Epoch, o.Seq)<<stampShift|1 {
-			return false
-		}
-	}
-	for _, p := range v.remotes {
-		if !c.inbox.holdFrom(p.Rank, v.Epoch, o.Seq, o.Phase) {
-			return false
-		}
-	}
 	return true
+}
+
+// localHolders returns the local members that have joined the hop, in the outbox's scratch memory.
+func (c *Comm) localHolders(o *Op) rankSet {
+	set := rankSet(c.outbox.frame(c.cfg.Shape.setBytes()))
+	clear(set)
+	for _, p := range o.Ver.locals {
+		if c.gateway.reached(p, o.key(), stageHolds) {
+			set.add(p.Rank)
+		}
+	}
+	return set
+}
+
+// remoteHolds reports whether a remote member is known to have joined the hop.
+func (c *Comm) remoteHolds(v *Version, p *peer, k opKey) bool {
+	via := v.hosts.gatewayFor(p.Rank)
+	if via != nil && c.gateway.heard(via, k, stageHolds) {
+		return true
+	}
+	return c.inbox.holdFrom(p.Rank, k.epoch, k.seq, k.phase)
 }
 
 // decide advances the control word to the operation, and reports whether the operation is decided. It fails while the word is closed for a
@@ -84,5 +140,6 @@ func (c *Comm) finish(o *Op) {
 	c.waker.wakeWaiters()
 	if len(o.Ver.remotes) > 0 {
 		c.inbox.collect(o.Ver)
+		c.gateway.offer(o.Ver)
 	}
 }

@@ -15,6 +15,7 @@ func (c *Comm) Frame(rank int, f *device.Frame) {
 	if p != nil && p.Inc == f.Inc {
 		p.completed(f.Completed)
 	}
+	maySleep := false
 	switch f.Kind {
 	case wire.KindData:
 		switch {
@@ -24,7 +25,11 @@ func (c *Comm) Frame(rank int, f *device.Frame) {
 			c.inbox.hold(rank, f, f.Phase|creditPhase)
 		default:
 			c.inbox.deposit(rank, p, f)
+			maySleep = Kind(f.Op) == Exchange && c.gateway.received(v, rank, keyOf(f), stageParts) && f.Flags == 0
 		}
+	case wire.KindSummary:
+		c.board.receive(rank, f)
+		maySleep = c.gateway.received(v, rank, keyOf(f), stageParts)
 	case wire.KindStep:
 		c.inbox.storeMessage(rank, p, f)
 	case wire.KindForward:
@@ -33,25 +38,44 @@ func (c *Comm) Frame(rank int, f *device.Frame) {
 		}
 	case wire.KindHold:
 		c.inbox.hold(rank, f, f.Phase)
+		maySleep = c.gateway.received(v, rank, keyOf(f), stageHolds)
 	case wire.KindNeed:
 		c.forwarder.answer(rank, f)
-		return
+		maySleep = true
+	case wire.KindDone:
+		switch {
+		case f.Flags == flagOffer:
+			raise(&c.gateway.offers[rank], f.Version)
+		case f.Flags == flagHost:
+			c.hostAcks.receive(v, rank, f)
+			maySleep = true
+		case f.Flags == flagAsk && p != nil:
+			c.answer(v, p, f)
+		}
 	}
-	c.waker.notify()
+	if !maySleep {
+		c.waker.notify()
+	}
 }
 
-// Tell sends this rank's progress to the remote members, which retain data until they learn of it. It reports whether there was new
-// progress to send.
+// Tell sends this rank's progress to the remote members, which retain data until they learn of it. They then send
+// theirs directly, until it has reached this rank's. It reports whether there was new progress to send.
 func (c *Comm) Tell() bool {
 	v, done := c.cur.Load(), c.own.done.Load()
-	if done <= c.reportedDone.Load() || len(v.remotes) == 0 {
+	told := &c.reportedDone
+	if v.hosts != nil { // an acknowledgement of the timer has not asked for an answer
+		told = &c.toldAsking
+	}
+	if done <= told.Load() || len(v.remotes) == 0 {
 		return false
 	}
+	raise(&c.toTell, done)
 	for _, p := range v.remotes {
-		if !c.acknowledge(p, v, done) {
+		if !c.acknowledge(p, v, done, true) {
 			return true // a link was full, so the next call sends the progress to all remote members again
 		}
 	}
+	raise(told, done)
 	raise(&c.reportedDone, done)
 	return true
 }

@@ -74,15 +74,9 @@ func (in *inbox) deposit(rank int, from *peer, f *device.Frame) {
 	done := in.own.done.Load()
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	if in.stale(f.Version, f.Seq) || len(f.Payload) < callBytes {
-		return
-	}
-	if f.Seq > done+uint64(in.cfg.Shape.Depth) {
-		return // a correct peer cannot be this far ahead
-	}
 	k := inKey{rank, f.Version, f.Seq, f.Phase}
-	if in.parts[k] != nil {
-		return // a duplicate: two survivors have forwarded the same part
+	if len(f.Payload) < callBytes || !in.lacks(k, done) {
+		return
 	}
 	p := in.pool.part()
 	shape, ok := p.parse(f, in)
@@ -94,6 +88,45 @@ func (in *inbox) deposit(rank int, from *peer, f *device.Frame) {
 	if p.reading {
 		in.described.Add(1)
 	}
+}
+
+// lacks reports whether a part is needed, and new. It may come twice, from two survivors or through a gateway too. No
+// correct peer is more than Depth operations ahead.
+func (in *inbox) lacks(k inKey, done uint64) bool {
+	return !in.stale(k.epoch, k.seq) && k.seq <= done+uint64(in.cfg.Shape.Depth) && in.parts[k] == nil
+}
+
+// depositSmall stores a part from a summary. b has the call, and then the data.
+func (in *inbox) depositSmall(k inKey, members uint64, b []byte) {
+	done := in.own.done.Load()
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	if !in.lacks(k, done) {
+		return
+	}
+	p := in.pool.part()
+	p.h.get(b)
+	p.set, p.memory = members, in.pool.get(len(b)-callBytes)
+	p.data, p.length = p.memory, copy(p.memory, b[callBytes:])
+	in.parts[k] = p
+}
+
+// hasAll reports whether all members of some hosts have sent their frame of a stage.
+func (in *inbox) hasAll(hosts []*remoteHost, k opKey, st stage) bool {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	for _, h := range hosts {
+		for _, p := range h.members {
+			_, ok := in.holds[k.from(p.Rank)]
+			if st == stageParts {
+				_, ok = in.parts[k.from(p.Rank)]
+			}
+			if !ok {
+				return false
+			}
+		}
+	}
+	return true
 }
 
 // parse fills an empty part from a frame that starts with a call header. ok reports whether the rest of the frame is well formed.
@@ -259,13 +292,19 @@ func (in *inbox) retain(o *Op) {
 	in.parts[inKey{0, o.Ver.Epoch, o.Seq, resultPhase}] = p
 }
 
-// hold records a rank's announcement in the completion hop: it holds all the data that it needs for the operation. With creditPhase
-// in phase, it records a credit instead.
+// hold records a rank's announcement in the completion hop: it holds all the data that it needs for the operation. So do
+// the ranks in the payload. With creditPhase in phase, it records a credit instead.
 func (in *inbox) hold(rank int, f *device.Frame, phase uint8) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	if !in.stale(f.Version, f.Seq) {
-		in.holds[inKey{rank, f.Version, f.Seq, phase}] = struct{}{}
+	if in.stale(f.Version, f.Seq) {
+		return
+	}
+	in.holds[inKey{rank, f.Version, f.Seq, phase}] = struct{}{}
+	for r := range min(in.size, 8*len(f.Payload)) {
+		if f.Kind == wire.KindHold && rankSet(f.Payload).has(r) {
+			in.holds[inKey{r, f.Version, f.Seq, phase}] = struct{}{}
+		}
 	}
 }
 

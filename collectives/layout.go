@@ -22,8 +22,10 @@ import (
 //	0          done: this rank has returned from every operation up to this sequence
 //	8          allLocalEpoch: the current epoch if this rank shares memory with all members, else 0
 //	16         core: sequence<<16 | core+1, where this rank last began to yield; a hint
+//	24         told: epoch<<48 | the sequence up to which this rank has acknowledged for its host (hostacks.go)
 //	128        completing: it may be about to return from operations up to this sequence
 //	256        staging buffers, depth x lanes of them
+//	...        hostAckWords words like told, for the hosts whose gateway is this rank
 //
 // A staging buffer holds the contribution to one operation, or to one half of a pair if lanes is 2. Words that different ranks poll are 128
 // bytes apart.
@@ -35,8 +37,11 @@ import (
 //	32         advice: stamp<<20 | copyMode;  40 began, by the host's clock;  48 took, in nanoseconds (hints: autotune.go)
 //	64, 72     lanes: the progress of a schedule's waves that share values through the data (messages.go)
 //	128        ack: stamp<<20 | chunks consumed<<1           (this rank's reading of the same operation)
+//	           or stamp<<20 | 1                              (it is a relay, and waits for the parts of its host)
 //	256        hold: stamp<<20 | 1                           (the completion hop: this rank holds all that it needs)
+//	264, 272   heard: stamp<<20 | 1                          (this gateway has all parts, and all holds: gateway.go)
 //	384        the call (callBytes), then {offset, length} for each rank of the group (16 bytes each)
+//	...        the board, in a large group with exchanges (summary.go)
 //	...        data: SlotBytes, 4 KiB aligned
 //
 // A stamp is the low 14 bits of the epoch and the low 30 bits of the sequence number.
@@ -55,6 +60,7 @@ const (
 	lanesOffset  = 64
 	ackOffset    = 128
 	holdOffset   = 256
+	heardOffset  = 264
 	callOffset   = 384
 	callBytes    = 64
 	countsOffset = callOffset + callBytes
@@ -83,7 +89,14 @@ type area struct {
 	allLocalEpoch, core Word
 	staging             []stagingBuffer // indexed by (seq % Shape.Depth) * Shape.Lanes + the half of a pair
 	status              statusPage      // set only in this rank's own area
+
+	told   Word
+	arena  []byte
+	acksAt int // the offset of the hosts' acknowledgements in arena
 }
+
+// hostAck returns the word for the acknowledgements of a host (remoteHost.place).
+func (a *area) hostAck(m Memory, place int) Word { return m.Word64(a.arena, a.acksAt+8*place) }
 
 // stagingBuffer gives access to the words and data of one staging buffer. Its owner may reuse it at any time after evicting a reader, so a
 // reader must check bounds, and must check the stamp in pub again after it has read.
@@ -96,6 +109,10 @@ type stagingBuffer struct {
 
 	lent, got, advice, began, took Word
 	lanes                          [2]Word
+
+	heard   [stages]Word
+	arena   []byte
+	boardAt int // the offset of the board in arena
 }
 
 // Shape gives the dimensions of a group's shared memory. It must be equal on all members.
@@ -134,7 +151,7 @@ const (
 )
 
 func (s Shape) dataOffset() int {
-	return (countsOffset + 16*s.Size + pageBytes - 1) &^ (pageBytes - 1)
+	return (countsOffset + 16*s.Size + s.boardBytes() + pageBytes - 1) &^ (pageBytes - 1)
 }
 
 func (s Shape) stagingStride() int { return s.dataOffset() + (s.SlotBytes+pageBytes-1)&^(pageBytes-1) }
@@ -143,13 +160,14 @@ func (s Shape) stagingStride() int { return s.dataOffset() + (s.SlotBytes+pageBy
 func (s Shape) Bytes() int { return s.areaBytes() }
 
 func (s Shape) areaBytes() int {
-	return (areaHeader+s.Depth*s.Lanes*s.stagingStride()+pageBytes-1)&^(pageBytes-1) + pageBytes
+	return (areaHeader+s.Depth*s.Lanes*s.stagingStride()+8*hostAckWords+pageBytes-1)&^(pageBytes-1) + pageBytes
 }
 
 // view returns the area at offset off of an arena. The caller has checked the bounds.
 func (s Shape) view(m Memory, arena []byte, off int) *area {
 	a := &area{done: m.Word64(arena, off), completing: m.Word64(arena, off+128),
 		allLocalEpoch: m.Word64(arena, off+8), core: m.Word64(arena, off+16)}
+	a.told, a.arena, a.acksAt = m.Word64(arena, off+24), arena, off+areaHeader+s.Depth*s.Lanes*s.stagingStride()
 	for i := range s.Depth * s.Lanes {
 		b := off + areaHeader + i*s.stagingStride()
 		d := b + s.dataOffset()
@@ -163,6 +181,8 @@ func (s Shape) view(m Memory, arena []byte, off int) *area {
 			lent: m.Word64(arena, b+lentOffset), got: m.Word64(arena, b+gotOffset),
 			advice: m.Word64(arena, b+adviceOffset), began: m.Word64(arena, b+beganOffset), took: m.Word64(arena, b+tookOffset),
 			lanes: [...]Word{m.Word64(arena, b+lanesOffset), m.Word64(arena, b+lanesOffset+8)},
+			heard: [...]Word{m.Word64(arena, b+heardOffset), m.Word64(arena, b+heardOffset+8)},
+			arena: arena, boardAt: b + countsOffset + 16*s.Size,
 		})
 	}
 	return a
@@ -278,7 +298,11 @@ func (a *Arena) alloc(m Memory, group uint64, s Shape, done uint64) (*area, erro
 	clear(v.status)
 	for i := range v.staging { // plain stores suffice, because no peer can find the area yet
 		clear(a.mem[start+areaHeader+i*s.stagingStride():][adviceOffset : tookOffset+8])
+		clear(a.mem[start+areaHeader+i*s.stagingStride():][heardOffset:callOffset])
+		clear(a.mem[v.staging[i].boardAt:][:s.boardBytes()])
 	}
+	clear(a.mem[start+24:][:8])
+	clear(a.mem[v.acksAt:][:8*hostAckWords])
 	v.done.Store(done)
 	v.completing.Store(done)
 	for i := range v.staging {

@@ -34,7 +34,7 @@ func TestControlWord(t *testing.T) {
 		u := r.Uint64N(1 << generationBits)
 		d := decided(u, v, s)
 		require.Equal(t, u, d.generation())
-		require.Equal(t, v&(1<<epochBits-1), d.epoch())
+		require.Equal(t, (v-1)%(1<<epochBits-1)+1, d.epoch())
 		require.Equal(t, s&(1<<decSeqBits-1), d.seq())
 		require.Zero(t, d.closed())
 		c := controlWord(uint64(d) | closedFor(v+1))
@@ -91,6 +91,16 @@ func TestCloseForLaterEpochIsKept(t *testing.T) {
 		c.control.Store(uint64(decided(0, 1, 7)) | closedFor(e))
 		c.CloseWord(e+1, alive)
 		require.Equal(t, later, c.control.Load(), "a close for an earlier one goes on to ours")
+	}
+}
+
+func TestAGroupCanBeginInAnyEpoch(t *testing.T) {
+	for _, epoch := range []uint64{1 << 17, 1<<17 + 5, 1 << 18, 1<<18 + 1<<17} {
+		c := newSim(t, 1, 2, Shape{SlotBytes: 8192, Depth: 2, Lanes: 1}).ranks[0].comm
+		c.control.Store(uint64(decided(0, 0, 0)))
+		v := &Version{Epoch: epoch}
+		c.rearm(v)
+		require.True(t, c.isCurrent(controlWord(c.control.Load()), v), "epoch %d", epoch)
 	}
 }
 

@@ -52,6 +52,13 @@ type Memory interface {
 	Rand() uint32
 }
 
+// selectiveMemory is a Memory that can wake some of a word's waiters. WakeBits wakes those whose bits overlap its own, and
+// those in Wait. Wake wakes all.
+type selectiveMemory interface {
+	WaitBits(w Word32, is, bits uint32, d time.Duration)
+	WakeBits(w Word32, bits uint32)
+}
+
 // clockOffset converts the process's monotonic clock to the host's. It is the largest of three samples, because an interruption between a
 // sample's two readings makes it too small.
 var clockOffset = max(host.Mono()-host.Nanotime(), host.Mono()-host.Nanotime(), host.Mono()-host.Nanotime())
@@ -65,7 +72,11 @@ func (machine) Copy(dst, src []byte)            { vec.Copy(dst, src) }
 func (machine) Wait(w Word32, is uint32, d time.Duration) {
 	_, _ = host.FutexWait(w.(*atomic.Uint32), is, d)
 }
-func (machine) Wake(w Word32)      { _, _ = host.FutexWake(w.(*atomic.Uint32), 1<<30) }
-func (machine) Yield()             { host.SchedYield() }
-func (machine) Now() time.Duration { return time.Duration(host.Nanotime() + clockOffset) }
-func (machine) Rand() uint32       { return fork.Rand.Uint32() }
+func (m machine) WaitBits(w Word32, is, bits uint32, d time.Duration) {
+	_, _ = host.FutexWaitBits(w.(*atomic.Uint32), is, bits, int64(m.Now()+d))
+}
+func (machine) WakeBits(w Word32, bits uint32) { host.FutexWakeBits(w.(*atomic.Uint32), bits) }
+func (machine) Wake(w Word32)                  { _, _ = host.FutexWake(w.(*atomic.Uint32), 1<<30) }
+func (machine) Yield()                         { host.SchedYield() }
+func (machine) Now() time.Duration             { return time.Duration(host.Nanotime() + clockOffset) }
+func (machine) Rand() uint32                   { return fork.Rand.Uint32() }

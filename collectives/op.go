@@ -80,7 +80,10 @@ type agreement struct {
 	arrived   int           // the number of ranks that are known to have arrived
 	holds     bool          // the exchange reads GPU memory or is disputed, so it has a completion hop although all ranks share memory
 	partial   bool          // some member has not sent its whole input to all (whole.go)
-	held      int           // 0 before the completion hop; then 1 + the number of remote members that this rank has sent its announcement
+	held      int           // 0 before the completion hop; then 1 + the number of remote members that need no more announcement from this rank
+	speaks    bool          // this rank sends the announcement of its host, or its own if the version has no gateways
+	heldBy    int           // the number of remote members that are known to have joined the hop
+	askAt     time.Duration // when the remote members are next asked to send directly; 0 until the attempt is blocked
 	hopped    bool          // the path has run the completion hop itself, as a schedule
 	asked     time.Duration // when the data of a lost member was last requested
 	asks      int           // how many times that data has been requested

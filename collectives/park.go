@@ -50,8 +50,17 @@ func (p *parking) wake() {
 	}
 }
 
-// notify wakes the waiters after an event from another host, whether they are parked or sleep on the futex.
+// notify wakes this rank's waiters after an event from another host, whether they are parked or sleep on the futex.
 func (wk *waker) notify() {
 	wk.parking.wake()
-	wk.wakeWaiters()
+	m, selective := wk.mem.(selectiveMemory)
+	if !selective {
+		wk.wakeWaiters()
+	} else if wk.asleep.Load() && wk.asleep.Swap(false) {
+		wk.gen.Add(1)
+		m.WakeBits(wk.gen, wk.bit())
+	}
 }
+
+// bit tells this rank's waiters from those of up to 31 neighbours.
+func (wk *waker) bit() uint32 { return 1 << (wk.cfg.Rank % 32) }

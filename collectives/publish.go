@@ -58,7 +58,10 @@ func (sp *stagingPath) publish(o *Op, head bool) (moved bool) {
 		}
 		moved = true
 	}
-	if moved { // wake the peers once for all chunks, not once for each
+	if moved && o.Kind == Exchange && v.hosts != nil {
+		faultpoint.Hit(faultpoint.WakeBefore)
+		sp.gateway.arrived(o, stageParts)
+	} else if moved { // wake the peers once for all chunks, not once for each
 		faultpoint.Hit(faultpoint.WakeBefore)
 		sp.waker.wakeWaiters()
 	}

@@ -34,12 +34,18 @@ func (x *remote) attachedFor(rank int) []byte {
 	return x.attached
 }
 
+// attachesFor reports whether a rank may have to read from the attached block.
+func (x *remote) attachesFor(o *Op, rank int) bool {
+	return len(x.attachedFor(rank)) > 0 && (!x.listed || x.streamTo(o, rank).listedBytes > 0)
+}
+
 // BeforeSend holds back the frames for remote members until prepare has written the rows that they refer to. prepare runs in Step or
 // Serve, once all local members have arrived. It gets their parts and this rank's own; those of remote members are nil. It
 // may call Pull, and is called again after those reads until it reports that it is done. An error fails the group. BeforeSend may be called
 // only from Fill.
 func (x *Blocks) BeforeSend(prepare func(parts [][]byte) (done bool, err error)) {
 	x.op.remote.prepare = prepare
+	x.c.stagingOf(x.c.own, x.op).ack.Store(x.op.key().mark()) // see gateway.relayCanSend
 }
 
 // prepareRows advances the callback of BeforeSend.

@@ -93,8 +93,15 @@ const maxInlinePart = wire.MaxPayload - callBytes - extentBytes
 // sendParts sends each remote member its part, as far as the links and the credits allow. Each rank starts with the member after itself,
 // so that they do not all send to the same one first.
 func (sp *stagingPath) sendParts(o *Op, s *stagingBuffer, head bool) (moved bool) {
+	if !sp.sendSummaries(o, s) {
+		return false
+	}
 	for ; o.sentTo < len(o.Ver.remotes); o.sentTo++ {
 		p := o.Ver.remoteAfter(o.sentTo)
+		if o.summary != nil && o.summary.has(p.Rank) && p.asked.Load() < o.Seq {
+			moved = true
+			continue
+		}
 		f, stream, err := sp.partFrame(o, s, p)
 		if err != nil {
 			return moved
@@ -139,7 +146,7 @@ func (sp *stagingPath) partFrame(o *Op, s *stagingBuffer, to *peer) (f *device.F
 		if x.listed {
 			f.Flags |= flagListed
 		}
-	case len(attached) > 0 && (!x.listed || x.streamTo(o, to.Rank).listedBytes > 0):
+	case x.attachesFor(o, to.Rank):
 		f.Flags, x.bulk = f.Flags|flagAttached, true
 		b, err = x.describeAttached(sp.common, o, f, b, attached)
 		if err != nil {

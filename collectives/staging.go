@@ -35,6 +35,9 @@ type stagingOp struct {
 	column   int  // in a parted operation, the offset of this rank's column in the chunk of a higher rank
 	sentTo   int  // the number of remote members that were sent their part
 
+	summary       rankSet // the payload of an exchange's summary, which begins with its set; nil if there is none
+	summariesSent int     // the number of hosts that need no more summary
+
 	review func([]lockstep.Claim) (bool, error) // see Blocks.Claim; nil once it has run
 	veto   error                                // its error
 }

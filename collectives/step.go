@@ -53,6 +53,14 @@ func (c *Comm) Serve(o *Op) Status {
 }
 
 func (c *Comm) step(o *Op, head, completes bool) Status {
+	st := c.advance(o, head, completes)
+	if st == Blocked && o.Ver.hosts != nil && (head || o.published == 0) {
+		c.askIfSlow(o)
+	}
+	return st
+}
+
+func (c *Comm) advance(o *Op, head, completes bool) Status {
 	v, path := o.Ver, o.path
 	cut, ended := v.cut()
 	if v.Fail != "" || ended && o.Seq > cut {
@@ -61,7 +69,7 @@ func (c *Comm) step(o *Op, head, completes bool) Status {
 	belowCut := ended // a view change has decided the operation already
 	if o.published == 0 && !c.reusable(o) {
 		c.entered.Store(stampOf(v.Epoch, o.Seq))
-		if head && len(v.remotes) > 0 { // remote members may be waiting for their staging buffers too, and need to know this rank's progress
+		if head && len(v.remotes) > 0 || v.hosts != nil { // remote members may be waiting for their staging buffers too, and need to know this rank's progress
 			c.Tell()
 		}
 		return Blocked
@@ -114,6 +122,9 @@ func (c *Comm) Reusable(seq uint64, v *Version) bool {
 		}
 	}
 	for _, p := range v.remotes {
+		if p.done.Load() < before {
+			c.hostAcks.read(v)
+		}
 		if p.done.Load() < before {
 			return false
 		}

@@ -41,6 +41,8 @@ func (m stepMem) Copy(dst, src []byte) {
 
 func (m stepMem) Wake(w Word32) { m.machine.Wake(w.(stepWord32).Word32) }
 
+func (m stepMem) WakeBits(w Word32, bits uint32) { m.machine.WakeBits(w.(stepWord32).Word32, bits) }
+
 type stepWord struct {
 	Word
 	m    stepMem

@@ -12,6 +12,8 @@ import (
 // published everything, has not read a chunk that this rank must overwrite, or has not joined a completion hop that this rank is in. In a
 // schedule, it is missing if a step waits for it, or if it has not announced its call.
 //
+// With gateways, the result may include ranks that have arrived, until this rank has asked them (ask.go).
+//
 // For an operation at or below a cut, the result is all other current members, since any of them may hold a lost member's data. For an
 // operation above a cut, it is empty.
 func (c *Comm) Missing(epoch, seq uint64, phase uint8) slots.Set {
@@ -60,7 +62,8 @@ func (c *Comm) missing(epoch, seq uint64, phase uint8, inHop bool) (s slots.Set)
 			if preparing {
 				continue // a remote relay may be holding its frame back too, and the two would look like a deadlock
 			}
-			if !held && p.done.Load() < seq && c.inbox.lookup(r, o.Ver.Epoch, o.Seq, phase) == nil || held && !c.inbox.holdFrom(r, o.Ver.Epoch, o.Seq, o.Phase) {
+			lacksPart := !held && p.done.Load() < seq && c.inbox.lookup(r, epoch, seq, phase) == nil
+			if lacksPart && !c.board.fetch(o.Ver, p, o.key()) || held && !c.remoteHolds(o.Ver, p, o.key()) {
 				s.Add(p.Slot)
 			}
 		} else if a, _ := c.bind(p); a == nil {
@@ -192,6 +195,7 @@ type waker struct {
 	gen, waiters Word32
 	retryDelay   atomic.Int64 // see retryWithin
 	parking      parking
+	asleep       atomic.Bool // a goroutine of this process may be waiting on gen
 }
 
 func (wk *waker) await(d time.Duration, check func() bool) {
@@ -202,8 +206,13 @@ func (wk *waker) await(d time.Duration, check func() bool) {
 	for s := wk.waiters.Load(); !wk.waiters.CompareAndSwap(s, (s|1)+2); {
 		s = wk.waiters.Load()
 	}
+	wk.asleep.Store(true)
 	wk.retryDelay.Store(0)
 	if check() {
+		return
+	}
+	if m, ok := wk.mem.(selectiveMemory); ok && len(wk.cur.Load().remotes) > 0 {
+		m.WaitBits(wk.gen, g, wk.bit(), wk.limitSleep(d))
 		return
 	}
 	wk.mem.Wait(wk.gen, g, wk.limitSleep(d))

@@ -2,6 +2,7 @@ package fault
 
 import (
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -58,12 +59,13 @@ func TestCatchUpFromADeadRanksRecord(t *testing.T) {
 // The members that should welcome a joiner die before they do. The joiner then asks another member.
 func TestWelcomersDie(t *testing.T) {
 	l := newLab(t, []int{0, 1, 2, 3, 4, 5, 6, 7, 8, 9})
-	dead := 0
-	l.w.before = func(_ *proc, e Effect) bool {
+	dead, alive := 0, SetOf(0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10)
+	l.w.before = func(p *proc, e Effect) bool {
 		s, ok := e.(Send)
 		_, is := s.Msg.(Welcome)
 		if ok && is && dead < 4 {
 			dead++
+			alive.Del(p.m.self.Slot)
 			return true
 		}
 		return false
@@ -75,7 +77,7 @@ func TestWelcomersDie(t *testing.T) {
 		t.Fatalf("%d died, the newcomer: %+v", dead, p.ended)
 	}
 	l.run(3 * simHL)
-	l.wantView(3, "4 5 6 7 8 9 10")
+	l.wantView(3, strings.Trim(alive.String(), "[]"))
 	l.goOn()
 }
 

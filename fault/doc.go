@@ -37,6 +37,7 @@
 // the views rather than the member list, because each member receives it three times, and the addresses of 1,024 ranks take 200 KB.
 //
 // As always in Paxos, a proposer that learns of an accepted value must propose that one. Its own goal then waits for the next epoch.
+// The leader takes over from a proposer that it suspects. Any other takeover waits for HeartbeatLimit without a sign of the ballot.
 // A member that has missed a commit receives it in answer to any message that it sends from an older epoch.
 //
 // # Why the cut is safe

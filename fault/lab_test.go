@@ -260,9 +260,13 @@ func TestStoppedIsNotDead(t *testing.T) {
 
 func TestStoppedCoordinatorStays(t *testing.T) {
 	l := newLab(t, []int{0, 0, 1, 1})
-	l.w.pause(l.rank(0), simHL)
+	l.w.pause(l.rank(0), 2*simHL)
 	l.kill(3)
-	l.run(80 * ms)
+	l.run(simHL - 10*ms)
+	if v := l.rank(1).m.View(); v.Epoch != 1 {
+		t.Fatalf("others overtake it before a heartbeat limit: %+v", v)
+	}
+	l.run(50 * ms)
 	if v := l.rank(1).m.View(); v.Epoch != 2 || len(v.Members) != 3 {
 		t.Fatalf("others do not overtake it: %+v", v)
 	}

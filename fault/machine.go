@@ -54,7 +54,7 @@ func New(cfg Config, now Time) (*Machine, []Effect) {
 	m.reporter = newReporter(e, m.detector, m.judge)
 	m.acceptor = &acceptor{env: e, detector: m.detector, groups: m.groups, log: m.log, reporter: m.reporter, causes: map[ID]Cause{}}
 	m.proposer = &proposer{env: e, detector: m.detector, groups: m.groups, judge: m.judge, reporter: m.reporter, acceptor: m.acceptor,
-		witness: &witnessClient{env: e}, highest: ballotBase(view.Epoch), askedAt: map[int]Time{}}
+		witness: &witnessClient{env: e}, highest: Ballot{Num: ballotBase(view.Epoch)}, askedAt: map[int]Time{}}
 	m.quorum = &quorumWatch{env: e, detector: m.detector, judge: m.judge, proposer: m.proposer}
 	m.tracer = &tracer{env: e, detector: m.detector, groups: m.groups, judge: m.judge}
 	m.arbiter = &arbiter{env: e, groups: m.groups, judge: m.judge, tracer: m.tracer}

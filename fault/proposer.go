@@ -5,8 +5,9 @@ import (
 	"slices"
 )
 
-// proposer runs this member's Paxos ballots for the next view. Any member may propose. The leader starts at once, and the others
-// take over, in the order of their ranks, when the running ballot shows no sign of life. Competing ballots only cost time.
+// proposer runs this member's Paxos ballots for the next view. Any member may propose. The leader starts at once, unless a
+// member that it does not suspect runs a ballot. Otherwise the members take over, in the order of their ranks, after HeartbeatLimit
+// without a sign of a ballot. Competing ballots only cost time, but on busy hosts they cost much, and they cancel admissions.
 //
 // A new value evicts only members that its ballot's prepare has named, because only their groups were closed. When the verdict
 // names more, the proposer starts a new ballot. A ballot whose reason has disappeared is still completed, with a value that evicts
@@ -21,11 +22,12 @@ type proposer struct {
 	witness  *witnessClient
 
 	attempt *attempt // our running ballot, or nil
-	highest uint32   // the highest Ballot.Num seen in this epoch
+	highest Ballot   // the highest ballot seen in this epoch; before the first, only its Num is set
 
 	pendingSince Time         // when this epoch first had something to decide; 0: it has nothing
 	tries        int          // the ballots started since pendingSince; each doubles the time until this process takes over again
-	takeoverAt   Time         // when this process starts a ballot although it is not the leader; 0: not scheduled
+	quietSince   Time         // when this process last heard of another's ballot, or began to wait for one; 0: it does not wait
+	takeoverAt   Time         // when it starts a ballot unless it hears more; 0: not scheduled
 	askedAt      map[int]Time // by rank: when we first sent a prepare that this member has not answered
 }
 
@@ -49,8 +51,9 @@ type attempt struct {
 	votes        Set  // the ranks that have voted in the phase, directly or by proxy
 	witnessVoted bool
 
+	retryAt     Time // when the requests without an answer are next considered
+	retries     int
 	keepAliveAt Time
-	keepAlives  int
 }
 
 func (a *attempt) ballot() Ballot { return a.prepare.Ballot }
@@ -69,7 +72,7 @@ func (p *proposer) verdict() verdict {
 func (p *proposer) setPending(pending bool) {
 	p.pendingSince = p.heldSince(pending, p.pendingSince)
 	if !pending {
-		p.takeoverAt, p.tries = 0, 0
+		p.quietSince, p.takeoverAt, p.tries = 0, 0, 0
 	}
 }
 
@@ -78,25 +81,40 @@ func (p *proposer) roundTime() Time {
 	return p.cfg.BallotTimeout + Time(len(p.view.Members))*p.cfg.BallotTimeout/400
 }
 
-// postponeTakeover restarts the timer after which we take over from another proposer. Higher ranks wait longer, so that they do not
-// all start at once.
-func (p *proposer) postponeTakeover() {
-	ahead := 0
+// postponeTakeover restarts the time after which we take over from another proposer.
+func (p *proposer) postponeTakeover() { p.quietSince = p.now }
+
+// stagger is longer for higher ranks, so that they do not all take over at once.
+func (p *proposer) stagger() (wait Time) {
 	for _, m := range p.view.Members {
 		if m.ID == p.self {
 			break
 		}
 		if p.detector.responsive(m.ID) {
-			ahead++
+			wait += p.cfg.BallotTimeout / 4
 		}
 	}
-	patience := max(p.roundTime()<<min(p.tries, 6), 4*p.backOff(p.pendingSince))
-	p.takeoverAt = p.now + patience + Time(ahead)*p.cfg.BallotTimeout/4
+	return wait
+}
+
+// see records a ballot that some member has started.
+func (p *proposer) see(b Ballot) {
+	if p.highest.Less(b) {
+		p.highest = b
+	}
+}
+
+// rival returns the other member that has started the highest ballot, or nil.
+func (p *proposer) rival() *Member {
+	if p.highest.Num == ballotBase(p.view.Epoch) || int(p.highest.Slot) == p.self.Slot {
+		return nil
+	}
+	return p.at(int(p.highest.Slot))
 }
 
 // observe records a ballot for which this process's acceptor votes. If another member runs that ballot, this proposer abandons its own.
 func (p *proposer) observe(from ID, b Ballot) {
-	p.highest = max(p.highest, b.Num)
+	p.see(b)
 	if from != p.self {
 		p.attempt = nil
 		p.postponeTakeover()
@@ -104,26 +122,29 @@ func (p *proposer) observe(from ID, b Ballot) {
 }
 
 func (p *proposer) onKeepAlive(x keepAlive) {
-	if x.Ballot != p.acceptor.promised {
-		return
-	}
-	p.postponeTakeover()
-	if p.cfg.Witness && exactlyHalf(p.view, p.detector.reachable()) {
-		p.takeoverAt += p.cfg.WitnessLimit / 4 // the proposer is probably waiting for the witness, and taking over would not be any faster
+	if !x.Ballot.Less(p.acceptor.promised) {
+		p.see(x.Ballot)
+		p.postponeTakeover()
 	}
 }
 
 // mayStart reports whether it is our turn to start a ballot. It schedules the takeover if it is not.
 func (p *proposer) mayStart(leader ID, v verdict) bool {
+	rival := p.rival()
+	gone := rival != nil && (p.detector.isSilent(rival.ID) || suspectsDead(v.evict, rival.ID))
 	if leader == p.self {
-		owner := p.at(int(p.acceptor.promised.Slot))
-		if !p.acceptor.hasPromised() || owner == nil || p.detector.isSilent(owner.ID) || suspectsDead(v.evict, owner.ID) {
+		if gone || rival == nil && !p.acceptor.hasPromised() {
 			return true
 		}
 	}
-	if p.takeoverAt == 0 {
-		p.postponeTakeover()
+	p.quietSince = cmp.Or(p.quietSince, p.now)
+	patience := p.cfg.HeartbeatLimit + p.stagger()
+	trusted := rival != nil && !gone && !suspects(v.evict, rival.ID)
+	wasProposing := p.acceptor.hasPromised() && int(p.acceptor.promised.Slot) == p.self.Slot // the others wait for it
+	if !trusted && (leader == p.self || wasProposing) {
+		patience = min(p.roundTime()<<min(p.tries, 6), p.cfg.HeartbeatLimit) + p.stagger()
 	}
+	p.takeoverAt = p.quietSince + patience
 	return p.now >= p.takeoverAt && !p.judge.standsDown()
 }
 
@@ -142,14 +163,15 @@ func (p *proposer) sendPrepare(x prepare) {
 		clear(p.askedAt) // restart the timers: a member that was following another proposer has not been slow to answer us
 	}
 	p.tries++
-	p.highest++
-	p.takeoverAt = 0
+	p.highest = Ballot{p.highest.Num + 1, uint16(p.self.Slot)}
+	p.quietSince, p.takeoverAt = 0, 0
 	named := ranksOf(x.Joiners)
 	for _, s := range x.Suspects {
 		named.Add(s.ID.Slot)
 	}
-	x.header, x.Ballot, x.Groups = p.header(), Ballot{p.highest, uint16(p.self.Slot)}, p.groups.containing(x.Groups, named)
-	p.attempt = &attempt{prepare: x, startedAt: p.now, phaseAt: p.now, keepAliveAt: p.now + p.roundTime()/2}
+	x.header, x.Ballot, x.Groups = p.header(), p.highest, p.groups.containing(x.Groups, named)
+	p.attempt = &attempt{prepare: x, startedAt: p.now, phaseAt: p.now, retryAt: p.now + p.roundTime()/2}
+	p.attempt.keepAliveAt = p.now + p.cfg.HeartbeatLimit/4
 	for _, m := range p.view.Members {
 		if !p.detector.isDead(m.ID) {
 			p.askedAt[m.Slot] = cmp.Or(p.askedAt[m.Slot], p.now)
@@ -203,7 +225,7 @@ func (p *proposer) countVotes(voter ID, dead []ID) {
 
 // onNack gives up our ballot, because an acceptor has promised a higher one.
 func (p *proposer) onNack(x nack) {
-	p.highest = max(p.highest, x.Promised.Num)
+	p.see(x.Promised)
 	if p.attempt != nil && p.attempt.ballot() == x.Ballot {
 		p.attempt = nil
 		p.postponeTakeover()
@@ -217,7 +239,7 @@ func (p *proposer) onWitnessed(e Witnessed) (chosen *Value) {
 	if r == nil {
 		return nil
 	}
-	p.highest = max(p.highest, r.Promised.Num)
+	p.see(r.Promised)
 	switch a := p.attempt; {
 	case r.Accepted != (Ballot{}) && (a == nil || !a.accepting):
 		p.detector.broadcast(commit{r.Value})
@@ -275,6 +297,7 @@ func (p *proposer) advance(v verdict) (advanced bool, chosen *Value) {
 		advanced = p.proposeOwnValue(v)
 	}
 	if !advanced {
+		p.retry()
 		p.keepAlive()
 	}
 	return advanced, nil
@@ -285,7 +308,6 @@ func (p *proposer) askWitness() {
 	if !p.needsWitness() {
 		return
 	}
-	a.keepAliveAt = min(a.keepAliveAt, p.now+p.cfg.BallotTimeout/2) // the witness is slow, and no member should take over meanwhile
 	if a.accepting {
 		p.witness.requestVote(a.ballot(), &a.value)
 	} else {
@@ -348,13 +370,13 @@ func (x *prepare) closesGroupsFor(v verdict) bool {
 
 // expectsEvidence reports whether the proposer should wait for more promises or reports, although a quorum has promised.
 //
-// It first gives the responsive members one round trip to promise. After that, it tries to compute a value only at each keep-alive, because
+// It first gives the responsive members one round trip to promise. After that, it tries to compute a value only at each retry, because
 // that is costly in a large world. It waits longer while another member still hears a silent suspect, since members notice a dead host at
 // different times.
 func (p *proposer) expectsEvidence() bool {
 	a, d := p.attempt, p.detector
 	elapsed := p.now - a.startedAt
-	if (elapsed < p.roundTime() || p.now < a.keepAliveAt) && p.anyResponsive(p.all.Minus(a.promised)) {
+	if (elapsed < p.roundTime() || p.now < a.retryAt) && p.anyResponsive(p.all.Minus(a.promised)) {
 		return true
 	}
 	if p.judge.hasStoodDown() || elapsed >= p.cfg.HeartbeatLimit/4 {
@@ -396,7 +418,7 @@ func (p *proposer) sendAccept(v Value) {
 	a := p.attempt
 	a.accepting, a.value = true, v
 	a.phaseAt, a.votes, a.witnessVoted = p.now, Set{}, false
-	a.keepAliveAt = p.now + 5*p.cfg.BallotTimeout
+	a.retryAt = p.now + 5*p.cfg.BallotTimeout
 	for _, m := range p.view.Members {
 		if !p.detector.isDead(m.ID) {
 			p.send(m.ID, accept{p.header(), a.ballot(), v})
@@ -404,36 +426,39 @@ func (p *proposer) sendAccept(v Value) {
 	}
 }
 
-// keepAlive regularly tells the members that our ballot is still running, so that they do not take over. It also repeats the requests
-// that have no answer.
+// retry repeats the requests that have no answer: the accept each time, and the prepare every tenth time.
+func (p *proposer) retry() {
+	a := p.attempt
+	if p.now < a.retryAt {
+		return
+	}
+	a.retries++
+	interval := p.roundTime() / 2
+	if a.accepting {
+		interval = 5 * p.cfg.BallotTimeout
+	}
+	a.retryAt = p.now + max(interval, p.backOff(a.startedAt))
+	for _, m := range p.view.Members {
+		switch {
+		case p.detector.isDead(m.ID):
+		case a.accepting && !a.votes.Has(m.Slot):
+			p.detector.resend(m.ID, accept{p.header(), a.ballot(), a.value})
+		case !a.accepting && a.retries%10 == 0 && !a.promised.Has(m.Slot) && m.ID != p.self:
+			p.detector.resend(m.ID, a.prepare)
+		}
+	}
+}
+
+// keepAlive tells the members of a slow ballot that it is still running, so that they do not take over. That includes
+// those that have not answered, since a link may be broken in one direction only.
 func (p *proposer) keepAlive() {
 	a := p.attempt
 	if p.now < a.keepAliveAt {
 		return
 	}
-	a.keepAlives++
-	tenth := a.keepAlives%10 == 0
-	repeatAccept := a.accepting && (tenth || !p.needsWitness())
-	switch {
-	case repeatAccept:
-		a.keepAliveAt = p.now + 5*p.cfg.BallotTimeout
-	case a.accepting:
-		a.keepAliveAt = p.now + p.cfg.BallotTimeout/2
-	default:
-		a.keepAliveAt = p.now + p.roundTime()/2
-	}
-	a.keepAliveAt = max(a.keepAliveAt, p.now+p.backOff(a.startedAt))
+	a.keepAliveAt = p.now + p.cfg.HeartbeatLimit/4
 	for _, m := range p.view.Members {
-		switch {
-		case p.detector.isDead(m.ID):
-		case repeatAccept:
-			if !a.votes.Has(m.Slot) {
-				p.detector.resend(m.ID, accept{p.header(), a.ballot(), a.value})
-			}
-		case m.ID == p.self:
-		case !a.accepting && tenth && !a.promised.Has(m.Slot):
-			p.detector.resend(m.ID, a.prepare)
-		default: // send the request even to a member whose promise has not arrived, since its link may be broken only in our direction
+		if m.ID != p.self && !p.detector.isDead(m.ID) {
 			p.detector.resend(m.ID, keepAlive{p.header(), a.ballot()})
 		}
 	}
@@ -448,15 +473,15 @@ func (p *proposer) due() Time {
 	case a == nil:
 		return earliest(p.reporter.resendAt, max(p.takeoverAt, p.judge.standDownUntil))
 	case p.needsWitness():
-		return earliest(p.reporter.resendAt, a.keepAliveAt, p.witness.due())
+		return earliest(p.reporter.resendAt, a.retryAt, a.keepAliveAt, p.witness.due())
 	case p.isTied():
-		return earliest(p.reporter.resendAt, a.keepAliveAt, a.phaseAt+p.cfg.BallotTimeout)
+		return earliest(p.reporter.resendAt, a.retryAt, a.keepAliveAt, a.phaseAt+p.cfg.BallotTimeout)
 	}
-	return earliest(p.reporter.resendAt, a.keepAliveAt)
+	return earliest(p.reporter.resendAt, a.retryAt, a.keepAliveAt)
 }
 
 func (p *proposer) newEpoch() {
-	p.attempt, p.highest = nil, ballotBase(p.view.Epoch)
+	p.attempt, p.highest = nil, Ballot{Num: ballotBase(p.view.Epoch)}
 	p.setPending(false)
 	clear(p.askedAt)
 	p.witness.newEpoch()

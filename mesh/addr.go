@@ -33,7 +33,7 @@ type Address struct {
 
 const (
 	addrMagic   = "serryAD"
-	addrVersion = 3
+	addrVersion = 4
 	maxAddr     = 4096
 )
 

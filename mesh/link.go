@@ -143,7 +143,7 @@ func (l *loop) poll(p *Peer) {
 // givesLoopWork reports whether a caller that has delivered such a frame must wake the event loop.
 func givesLoopWork(k wire.Kind) bool {
 	switch k {
-	case wire.KindData, wire.KindHold, wire.KindStep, wire.KindGrant, wire.KindP2P:
+	case wire.KindData, wire.KindSummary, wire.KindHold, wire.KindStep, wire.KindGrant, wire.KindP2P:
 		return false
 	}
 	return true

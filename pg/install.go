@@ -26,6 +26,9 @@ func (g *Group) install(in *fault.Install, c fault.Cut, ms []collectives.Member)
 		g.reports.onAdmission(in.View.Epoch)
 	}
 	g.comm.Install(in.View.Epoch, c.Seq, ms, c.Fail)
+	if g.comm.Untold() {
+		g.driver.pipe.requestAck()
+	}
 }
 
 // failedGroupChange returns the cut and the remaining members of a failed group that has lost members in this view change. The protocol

@@ -1,6 +1,7 @@
 package pg
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"encoding/binary"
@@ -187,8 +188,16 @@ func (p *proposal) encode() []byte {
 	return b
 }
 
+// proposalHead is the size of an encoded proposal without its ranks.
+const proposalHead = 10 + optionsBytes
+
+// sameRanks reports whether two encoded proposals have the same ranks.
+func sameRanks(a, b []byte) bool {
+	return bytes.Equal(a[min(len(a), proposalHead):], b[min(len(b), proposalHead):])
+}
+
 func decodeProposal(b []byte) (p proposal, err error) {
-	const head = 10 + optionsBytes
+	const head = proposalHead
 	if len(b) < head || (len(b)-head)%2 != 0 {
 		return p, fmt.Errorf("cannot decode its reply (%d bytes)", len(b))
 	}

@@ -1,8 +1,10 @@
 package pg
 
 import (
+	"bytes"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -11,18 +13,22 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/base/slots"
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
 // registry is this process's part in the agreement on a named group's proposal.
 //
-// Each process has a register for the group, which keeps the first proposal that it is offered. Its event loop answers offers, whatever
-// the program is doing. A member visits the registers of all members in rank order. It offers the proposal that it carries, and carries
-// on with the one that it finds. It skips a register only if a view change has evicted its process. All members thus pass through every
-// survivor's register, and after the first of those they carry the same proposal, whichever ranks die.
+// Each process has a register for the group, which its event loop serves, whatever the program is doing. The agreement runs in
+// rounds. Each is led by one member's register, in rank order, and takes two round trips:
 //
-// That costs one round trip for each member, and a death needs no recovery. A store would die with its host, a leader's successor would
-// have to reconstruct what it said, and a view change for each group would involve all ranks.
+//  1. A member offers its proposal to the leading register. That keeps what it has, or else takes the offer, and returns it.
+//  2. The member writes that value to all higher ranks at once. A register takes it, unless it has seen a later round.
+//
+// If all have taken it or have been evicted, and the leader is still a member, the value is agreed. Every later leader then has
+// it in its register. Otherwise the leader has been evicted, and the next round follows.
+//
+// A death therefore needs no recovery. A store would die with its host, and a view change for each group would involve all ranks.
 //
 // A replacement's register is empty, so an agreement must not span an admission. No joiner is admitted while a process is in Named, and
 // use numbers restart after each admission.
@@ -31,7 +37,7 @@ type registry struct {
 	views *viewHistory
 	peers *peerTable
 
-	held map[registerKey][]byte // the registers; they belong to the event loop
+	held map[registerKey]register // the registers; they belong to the event loop
 
 	mu     sync.Mutex
 	offers []*offer // unanswered, oldest first; guarded by mu
@@ -40,89 +46,118 @@ type registry struct {
 // registerKey identifies one use of a name. It leaves out the ranks, so that a member that passes different ones detects the mismatch.
 type registerKey struct{ id, use uint64 }
 
-type offer struct {
-	key      registerKey
-	to       int
-	found    []byte
-	answered chan struct{}
+// register is an encoded proposal, and the last round in which it was offered. A round's number is the rank that leads it.
+type register struct {
+	value []byte
+	round int
 }
 
-// flagFound marks the frame of KindName that answers an offer.
-const flagFound = 1
+// offer is a value on its way to some registers. registry.mu guards the fields from pending on.
+type offer struct {
+	key registerKey
+	register
+	answered chan struct{} // closed when pending is empty
+
+	pending   Set
+	found     []byte // the last answer that differs from value, or else value
+	overtaken bool   // a register has seen a later round
+}
+
+// The flags of a frame of KindName. Its Tag is the round of the offer.
+const (
+	flagFound     = 1 << iota // it answers an offer
+	flagOvertaken             // the register has seen a later round
+)
 
 // evictionHeartbeats is how many heartbeat limits it may take to find a late rank and evict it.
 const evictionHeartbeats = 5
 
-// agree visits the members' registers, and returns the agreed proposal. If it finds one with different ranks, it returns that
-// at once. Carrying it on would let it bypass the registers of its own members.
+// agree returns the agreed proposal. If it finds one with different ranks, it returns that at once.
 func (r *registry) agree(ctx context.Context, key registerKey, mine proposal) (proposal, error) {
-	p := mine
 	var waited stopwatch
-	for _, rank := range mine.ranks {
-		found, err := r.offer(ctx, key, rank, p.encode(), &waited, mine.opts.Timeout)
-		if found != nil {
-			p, err = decodeProposal(found)
+	p := mine
+	for i, leader := range mine.ranks {
+		agreed := true
+		for _, to := range [][]int{{leader}, mine.ranks[i+1:]} {
+			if !r.isMember(leader) {
+				break
+			}
+			o, err := r.offer(ctx, key, to, register{p.encode(), leader}, &waited, mine.opts.Timeout)
+			if err == nil {
+				p, err = decodeProposal(o.found)
+			}
+			if err != nil || !slices.Equal(p.ranks, mine.ranks) {
+				return p, err
+			}
+			agreed = agreed && !o.overtaken
 		}
-		if err != nil {
-			return p, fmt.Errorf("waiting for rank %d: %w", rank, err)
-		}
-		if !slices.Equal(p.ranks, mine.ranks) {
-			break
+		if agreed && r.isMember(leader) {
+			return p, nil
 		}
 	}
-	return p, nil
+	return p, cmp.Or(r.proc.overErr(), errors.New("all its ranks have been evicted"))
 }
 
-// offer offers a value to a rank's register, and returns the register's contents, or nil if the rank has no member. A rank that has not
-// answered when waited reaches due is reported as late, as in an operation. It may escape eviction, if it is also waiting for us over a link that stays
-// full. offer then gives up.
-func (r *registry) offer(ctx context.Context, key registerKey, rank int, value []byte, waited *stopwatch, due time.Duration) ([]byte, error) {
-	o := &offer{key: key, to: rank, answered: make(chan struct{})}
+func (r *registry) isMember(rank int) bool {
+	return slices.ContainsFunc(r.views.current().Members, func(m fault.Member) bool { return m.Slot == rank })
+}
+
+// offer offers a value to the registers of some ranks, and waits until each has answered or has no member. A rank that has not
+// answered when waited reaches due is reported as late, as in an operation. It may escape eviction, if it is also waiting for us
+// over a link that stays full. offer then gives up.
+func (r *registry) offer(ctx context.Context, key registerKey, to []int, x register, waited *stopwatch, due time.Duration) (*offer, error) {
+	o := &offer{key: key, register: x, answered: make(chan struct{}), pending: slots.Of(to...), found: x.value}
+	if len(to) == 0 {
+		return o, nil
+	}
 	r.add(o)
-	defer r.answer(func(x *offer) bool { return x == o }, nil)
+	defer r.update(func(other *offer) {
+		if other == o {
+			o.pending = Set{}
+		}
+	})
 	end := max(due, waited.read(r.proc.ground.Now())) + evictionHeartbeats*max(r.proc.cfg.HeartbeatLimit, 2*overdueInterval)
 	for again := false; !isClosed(o.answered); again = true { // resend, since a link may have been full
-		if err := cmp.Or(r.proc.overErr(), ctx.Err()); err != nil {
-			return nil, err
+		err, now := cmp.Or(r.proc.overErr(), ctx.Err()), waited.read(r.proc.ground.Now())
+		if err == nil && now > end {
+			err = fmt.Errorf("it is a member, but does not respond: %w", context.DeadlineExceeded)
 		}
-		now := waited.read(r.proc.ground.Now())
-		if now > end {
-			return nil, fmt.Errorf("it is a member, but does not respond: %w", context.DeadlineExceeded)
+		if err != nil {
+			return nil, fmt.Errorf("waiting for %s: %w", slots.Ranks(r.wait(o).Missing.Slots()), err)
 		}
 		late := again && now >= due
-		r.proc.agent.Do(func() { r.sendOffer(o, value, late) })
+		r.proc.agent.Do(func() { r.sendOffer(o, late) })
 		r.proc.ground.Await(ctx, overdueInterval, o.answered, r.proc.life.ended())
 	}
-	return o.found, nil
+	return o, nil
 }
 
-// sendOffer sends an offer to the current member of its rank. It runs on the event loop, so the view cannot change meanwhile.
-func (r *registry) sendOffer(o *offer, value []byte, late bool) {
-	if isClosed(o.answered) {
-		return
+// sendOffer sends an offer to the current members of its ranks. It runs on the event loop, so the view cannot change meanwhile.
+func (r *registry) sendOffer(o *offer, late bool) {
+	vacant := r.wait(o).Missing
+	for _, m := range r.views.current().Members {
+		if vacant.Has(m.Slot) {
+			vacant.Del(m.Slot)
+			r.send(m.ID, o.key, 0, o.register)
+		}
 	}
-	ms := r.peers.membersOf([]int{o.to}, r.views.current(), Set{})
-	if len(ms) == 0 {
-		r.answer(func(x *offer) bool { return x == o }, nil)
-		return
-	}
-	r.send(fault.ID{Slot: o.to, Inc: ms[0].Inc}, o.key, 0, value)
-	if late && o.to != r.proc.rank {
-		r.proc.agent.Step(o.wait())
+	r.update(func(o *offer) { o.pending = o.pending.Minus(vacant) })
+	if x := r.wait(o); late && !x.Missing.Empty() {
+		r.proc.agent.Step(x)
 	}
 }
 
-// wait describes the offer as an edge of the wait-for graph.
-func (o *offer) wait() fault.Overdue {
-	x := fault.Overdue{Group: o.key.id, Seq: 1}
-	x.Missing.Add(o.to)
-	return x
+// wait describes an offer as edges of the wait-for graph.
+func (r *registry) wait(o *offer) fault.Overdue {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return fault.Overdue{Group: o.key.id, Seq: 1, Missing: o.pending}
 }
 
-func (r *registry) send(to fault.ID, key registerKey, flags uint8, value []byte) {
-	f := device.Frame{Payload: value}
-	f.Kind, f.Flags, f.Group, f.Seq = wire.KindName, flags, key.id, key.use
-	f.Length, f.Total = uint32(len(value)), uint64(len(value))
+func (r *registry) send(to fault.ID, key registerKey, flags uint8, x register) {
+	f := device.Frame{Payload: x.value}
+	f.Kind, f.Flags, f.Group, f.Seq, f.Tag = wire.KindName, flags, key.id, key.use, uint32(x.round)
+	f.Length, f.Total = uint32(len(x.value)), uint64(len(x.value))
 	if to.Slot == r.proc.rank {
 		r.onFrame(to, &f)
 	} else if p := r.peers.get(to); p != nil {
@@ -132,44 +167,64 @@ func (r *registry) send(to fault.ID, key registerKey, flags uint8, value []byte)
 
 // onFrame handles an offer or its answer. It runs on the event loop.
 func (r *registry) onFrame(from fault.ID, f *device.Frame) {
-	key := registerKey{f.Group, f.Seq}
-	value := append([]byte{}, f.Payload...)
-	if f.Flags == flagFound {
-		r.answer(func(o *offer) bool { return o.key == key && o.to == from.Slot }, value)
+	key, x := registerKey{f.Group, f.Seq}, register{append([]byte{}, f.Payload...), int(f.Tag)}
+	if f.Flags&flagFound == 0 {
+		held, flags := r.write(key, x), uint8(flagFound)
+		if held.round > x.round {
+			flags |= flagOvertaken
+		}
+		r.send(from, key, flags, register{held.value, x.round})
 		return
 	}
-	r.send(from, key, flagFound, r.keepFirst(key, value))
+	r.update(func(o *offer) {
+		if o.key != key || o.round != x.round || !o.pending.Has(from.Slot) {
+			return
+		}
+		o.pending.Del(from.Slot)
+		o.overtaken = o.overtaken || f.Flags&flagOvertaken != 0
+		if sameRanks(o.found, o.value) && !bytes.Equal(x.value, o.value) {
+			o.found = x.value
+		}
+	})
 }
 
-// keepFirst stores value in a register if that is empty, and returns the register's contents. It runs on the event loop.
-func (r *registry) keepFirst(key registerKey, value []byte) []byte {
+// write offers x to this process's register, and returns its contents. A proposal with other ranks stays, so that the
+// member that offers x learns of the mismatch. It runs on the event loop.
+func (r *registry) write(key registerKey, x register) register {
 	if r.held == nil {
-		r.held = map[registerKey][]byte{}
+		r.held = map[registerKey]register{}
 	}
-	if r.held[key] == nil {
-		r.held[key] = value
+	held, ok := r.held[key]
+	switch {
+	case !ok:
+		held = x
+	case x.round <= held.round || !sameRanks(x.value, held.value):
+	case x.round == r.proc.rank:
+		held.round = x.round
+	default:
+		held = x
 	}
-	return r.held[key]
+	r.held[key] = held
+	return held
 }
 
-// add records an offer that awaits its answer.
+// add records an offer that awaits its answers.
 func (r *registry) add(o *offer) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.offers = append(r.offers, o)
 }
 
-// answer completes the offers that match, with found as the register's contents.
-func (r *registry) answer(which func(*offer) bool, found []byte) {
+// update calls change for each unanswered offer, and completes those that await no rank any more.
+func (r *registry) update(change func(*offer)) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.offers = slices.DeleteFunc(r.offers, func(o *offer) bool {
-		if !which(o) {
-			return false
+		change(o)
+		if o.pending.Empty() {
+			close(o.answered)
 		}
-		o.found = found
-		close(o.answered)
-		return true
+		return o.pending.Empty()
 	})
 }
 
@@ -187,9 +242,9 @@ func (r *registry) waiting() *offer {
 // loop.
 func (r *registry) install(in *fault.Install) {
 	for _, m := range in.Lost {
-		r.answer(func(o *offer) bool { return o.to == m.Slot }, nil)
+		r.update(func(o *offer) { o.pending.Del(m.Slot) })
 	}
 	if len(in.Joined) > 0 {
-		maps.DeleteFunc(r.held, func(k registerKey, _ []byte) bool { return k.use < firstUse(in.View.Epoch) })
+		maps.DeleteFunc(r.held, func(k registerKey, _ register) bool { return k.use < firstUse(in.View.Epoch) })
 	}
 }

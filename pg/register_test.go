@@ -156,10 +156,8 @@ func TestNamedOvertaken(t *testing.T) {
 		key := registerKey{id: 7, use: 1}
 		of := func(r int) proposal { return proposal{epoch: uint64(r + 1), by: r, opts: x.opts, ranks: x.slots} }
 		slow := of(1)
-		for slot := range 2 {
-			_, err := x.ws[1].registers.offer(x.ctx, key, slot, slow.encode(), &stopwatch{}, x.opts.Timeout)
-			require.NoError(t, err)
-		}
+		_, err := x.ws[1].registers.offer(x.ctx, key, []int{0, 1}, register{value: slow.encode()}, &stopwatch{}, x.opts.Timeout)
+		require.NoError(t, err)
 		fast, err := x.ws[0].registers.agree(x.ctx, key, of(0))
 		require.NoError(t, err)
 		closeAndAwaitLoss(t, x.ws, 2)
@@ -167,6 +165,26 @@ func TestNamedOvertaken(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, fast, slow)
 	})
+}
+
+// The first leader dies after it has given its value to some registers. Whoever agrees first, all agree on one value.
+func TestNamedAfterAPartialRound(t *testing.T) {
+	for _, reached := range [][]int{{}, {1}, {2}, {3}, {1, 3}, {1, 2, 3}} {
+		x := newNaming(t, Config{}, 4, Raise, 0, 1, 2, 3)
+		key := registerKey{id: 7, use: 1}
+		of := func(r int) proposal { return proposal{epoch: uint64(r + 1), by: r, opts: x.opts, ranks: x.slots} }
+		first := of(0)
+		_, err := x.ws[0].registers.offer(x.ctx, key, reached, register{value: first.encode()}, &stopwatch{}, x.opts.Timeout)
+		require.NoError(t, err)
+		closeAndAwaitLoss(t, x.ws, 0)
+		fast, err := x.ws[3].registers.agree(x.ctx, key, of(3))
+		require.NoError(t, err)
+		require.Equal(t, slices.Contains(reached, 1), fast.by == 0)
+		closeAndAwaitLoss(t, x.ws, 1)
+		slow, err := x.ws[2].registers.agree(x.ctx, key, of(2))
+		require.NoError(t, err)
+		require.Equal(t, fast, slow, "registers %v", reached)
+	}
 }
 
 // A member that does not answer is evicted as late, and the members that wait for it are not.

@@ -70,7 +70,7 @@ func (w *World) currentWait(group uint64, out *fault.Waiting) (number uint64) {
 		return number
 	}
 	if o := w.registers.waiting(); o != nil { // the caller waits in Named
-		x := o.wait()
+		x := w.registers.wait(o)
 		out.Group, out.Seq, out.Missing = x.Group, x.Seq, x.Missing
 		return 0
 	}

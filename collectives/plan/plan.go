@@ -235,14 +235,19 @@ func (p *Planner) wholeInput(op ops.Op, n int64) int64 {
 	return n
 }
 
-// completions estimates the time of the completion hop in its two forms: each member notifies all others, or the members run a
-// dissemination barrier.
+// completions estimates the time of the completion hop in its two forms: each member or host notifies all others, or the
+// members run a dissemination barrier.
 func (p *Planner) completions() (direct, disseminated time.Duration) {
 	n := int64(len(p.ranks))
-	return p.prices.of(work{rounds: 1, messages: n - p.fewest}), p.prices.of(work{rounds: log2(n), messages: log2(n)})
+	messages := n - p.fewest
+	if ops.ByHost(len(p.ranks), len(p.hosts)) {
+		messages = int64(len(p.hosts)) // one for each other host, and the gateway's wake-up
+	}
+	return p.prices.of(work{rounds: 1, messages: messages}), p.prices.of(work{rounds: log2(n), messages: log2(n)})
 }
 
-// Disseminates reports whether the completion hop after a Schedule is a dissemination barrier. Otherwise each member notifies all others.
+// Disseminates reports whether the completion hop after a Schedule is a dissemination barrier. Otherwise each member or host
+// notifies all others.
 func (p *Planner) Disseminates() bool { return p.disseminates }
 
 // Pushes reports whether all messages of a Schedule travel in frames. Otherwise the receivers read the large ones, either by RDMA, or over

@@ -149,6 +149,7 @@ var kinds = []struct {
 	{"agent", wire.KindAgent},
 	{"data", wire.KindData},
 	{"step", wire.KindStep},
+	{"summary", wire.KindSummary},
 	{"hold", wire.KindHold},
 	{"need", wire.KindNeed},
 	{"forward", wire.KindForward},

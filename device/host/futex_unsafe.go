@@ -14,9 +14,11 @@ import (
 )
 
 const (
-	futexWait    = 0
-	futexWake    = 1
-	futex2Size32 = 2
+	futexWait     = 0
+	futexWake     = 1
+	futexWaitBits = 9
+	futexWakeBits = 10
+	futex2Size32  = 2
 )
 
 // FutexWait sleeps until addr is woken. It returns at once if addr does not hold val. It works across processes if the word is in a shared
@@ -41,6 +43,19 @@ func FutexWake(addr *atomic.Uint32, n int) (int, error) {
 		return 0, fmt.Errorf("host: futex wake: %w", errno)
 	}
 	return int(r), nil
+}
+
+// FutexWaitBits is like FutexWait, but FutexWakeBits wakes it only if their bits overlap. until is a time of Mono.
+func FutexWaitBits(addr *atomic.Uint32, val, bits uint32, until int64) (FutexResult, error) {
+	deadline := unix.NsecToTimespec(until)
+	_, _, errno := unix.Syscall6(unix.SYS_FUTEX, uintptr(unsafe.Pointer(addr)), futexWaitBits, uintptr(val),
+		uintptr(unsafe.Pointer(&deadline)), 0, uintptr(bits))
+	return futexResult(errno, "futex wait")
+}
+
+// FutexWakeBits wakes the threads in FutexWait, and those in FutexWaitBits that have one of these bits. It cannot block.
+func FutexWakeBits(addr *atomic.Uint32, bits uint32) {
+	_, _, _ = unix.RawSyscall6(unix.SYS_FUTEX, uintptr(unsafe.Pointer(addr)), futexWakeBits, 1<<30, 0, 0, uintptr(bits))
 }
 
 // waitv is the kernel's struct futex_waitv.

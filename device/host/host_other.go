@@ -73,6 +73,14 @@ func FutexWait(addr *atomic.Uint32, val uint32, timeout time.Duration) (FutexRes
 // FutexWake is unsupported here.
 func FutexWake(addr *atomic.Uint32, n int) (int, error) { return 0, ErrUnsupported }
 
+// FutexWaitBits is unsupported here.
+func FutexWaitBits(addr *atomic.Uint32, val, bits uint32, until int64) (FutexResult, error) {
+	return 0, ErrUnsupported
+}
+
+// FutexWakeBits does nothing here.
+func FutexWakeBits(addr *atomic.Uint32, bits uint32) {}
+
 // FutexWaitv is unsupported here.
 func FutexWaitv(words []*atomic.Uint32, vals []uint32, timeout time.Duration) (FutexResult, error) {
 	return 0, ErrUnsupported

@@ -80,7 +80,7 @@ type Config struct {
 	Loaded []int
 	// LoadSlot reads an expert from storage into a free slot of all Arrays of its layer. The Manager calls it for experts
 	// that no live rank holds, one at a time and on another goroutine, while steps run. It is set on all ranks or none.
-	// After an error or a panic, other ranks try. Like Load, it should return soon after ctx has ended.
+	// After an error, a panic or the group's timeout, other ranks try. Like Load, it should return soon after ctx has ended.
 	//
 	// With it, the ranks need only enough slots to hold each expert once. Without it, they need the room for Replicas
 	// after the loss of a rank, and an expert that no rank holds stays missing.
@@ -332,7 +332,7 @@ func (m *Manager) stopWorker() {
 	m.preparing = nil
 }
 
-// Close stops fetching and frees all weights. It does not communicate.
+// Close stops fetching, waits for a load in progress, and frees all weights. It does not communicate.
 func (m *Manager) Close() error {
 	m.stopWorker()
 	m.store.close()

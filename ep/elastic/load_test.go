@@ -214,6 +214,21 @@ func TestAPanicInALoadEndsNoRank(t *testing.T) {
 	require.Nil(t, c.before.Load())
 }
 
+func TestALoadThatHangsKeepsItsSlotButNotTheWorker(t *testing.T) {
+	release := make(chan struct{})
+	s := newStore(&Config{Layers: 1, Experts: 2, Slots: 1, Arrays: [][][]byte{{make([]byte, 1)}},
+		LoadSlot: func(context.Context, int, int, int) error { <-release; return nil }}, nil)
+	_, err := s.loadWithin(t.Context(), 0, time.Millisecond)
+	require.ErrorContains(t, err, "expert 0 of layer 0 within the group's timeout")
+	_, err = s.loadWithin(t.Context(), 1, limit)
+	require.ErrorContains(t, err, "an earlier load has not returned")
+	close(release)
+	require.Eventually(t, func() bool {
+		_, err := s.loadWithin(t.Context(), 1, limit)
+		return err == nil
+	}, limit, time.Millisecond)
+}
+
 // A plan ends while its worker loads. The next worker finds the expert in the store, and it must serve at once.
 func TestALateLoadDoesNotWaitForCopies(t *testing.T) {
 	r := roster{{id: 1, layers: 1, experts: 2}, {id: 2, holdings: holdings{replicas: []int{1}}}}

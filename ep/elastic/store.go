@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/weights/verified"
@@ -57,6 +58,7 @@ type store struct {
 	retired    []held      // experts that the placement no longer has on this rank; the next Sync frees them
 	loadFailed atomic.Bool // see member.loadFailed
 	freeing    sync.WaitGroup
+	loading    sync.Mutex // held while a call of loadWithin reads from storage, also after its timeout
 
 	directory   directory
 	published   []byte         // its contents
@@ -133,6 +135,42 @@ func (s *store) load(ctx context.Context, index int) (memory, error) {
 		return memory{}, fmt.Errorf("cannot load %s: %w", s.name(index), err)
 	}
 	return m, nil
+}
+
+// loadWithin is load with a timeout, so that storage that hangs on one host does not hold up the repair on all.
+// The memory of a call that has timed out stays taken until that call returns, and no other load starts meanwhile.
+func (s *store) loadWithin(ctx context.Context, index int, timeout time.Duration) (memory, error) {
+	if !s.loading.TryLock() {
+		return memory{}, fmt.Errorf("cannot load %s: an earlier load has not returned yet", s.name(index))
+	}
+	type outcome struct {
+		memory
+		err error
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	returned, abandoned := make(chan outcome), make(chan struct{})
+	go func() {
+		defer bug.Caught()
+		m, err := s.load(ctx, index)
+		select {
+		case returned <- outcome{m, err}:
+			return
+		case <-abandoned:
+		}
+		if err == nil {
+			s.free(index, m)
+		}
+		s.loading.Unlock()
+	}()
+	select {
+	case o := <-returned:
+		s.loading.Unlock()
+		return o.memory, o.err
+	case <-time.After(timeout):
+		close(abandoned)
+		return memory{}, fmt.Errorf("cannot load %s within the group's timeout of %v; check the storage", s.name(index), timeout)
+	}
 }
 
 // guarded turns a panic into an error. Otherwise one damaged file would end each rank in turn that gets its expert.
@@ -272,6 +310,8 @@ func (s *store) rewrite(write func() error) error {
 }
 
 func (s *store) close() {
+	s.loading.Lock() // the program may free its arrays afterwards
+	defer s.loading.Unlock()
 	s.unpublish(0)
 	s.serve(nil, true)
 	s.freeRetired()

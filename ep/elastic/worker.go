@@ -19,7 +19,6 @@ import (
 
 const (
 	chunkTimeout = 10 * time.Second
-	slowLoad     = 20 * time.Second
 	// retryAfter is how long a rank waits before it reports a failed fetch. The report makes all ranks plan again, so this limits how often
 	// they do.
 	retryAfter = time.Second
@@ -28,14 +27,15 @@ const (
 // worker carries out one plan on its own goroutine: it computes this rank's target, and fetches the experts that are missing. At most
 // one worker runs at a time. mu guards the fields below it, which the Manager reads.
 type worker struct {
-	store     *store
-	log       *slog.Logger
-	roster    roster
-	checksums checksums
-	rank      int
-	limiter   *rate.Limiter
-	avoid     map[int]bool                   // ranks from which a fetch has failed
-	keys      map[int]map[int][]transfer.Key // the directories that have been read, by rank
+	store       *store
+	log         *slog.Logger
+	roster      roster
+	checksums   checksums
+	rank        int
+	limiter     *rate.Limiter
+	loadTimeout time.Duration
+	avoid       map[int]bool                   // ranks from which a fetch has failed
+	keys        map[int]map[int][]transfer.Key // the directories that have been read, by rank
 
 	stop context.CancelFunc
 	done chan struct{}
@@ -53,8 +53,8 @@ func (m *Manager) start(p *proposal, plan func() ([]int, error)) *worker {
 	burst := max(verified.ChunkBytes, int(m.cfg.BytesPerSecond/100))
 	w := &worker{
 		store: m.store, log: m.cfg.Log, roster: p.roster, checksums: m.last.checksums, rank: m.group.Rank(),
-		limiter: rate.NewLimiter(rate.Limit(m.cfg.BytesPerSecond), burst),
-		avoid:   map[int]bool{}, keys: map[int]map[int][]transfer.Key{},
+		limiter: rate.NewLimiter(rate.Limit(m.cfg.BytesPerSecond), burst), loadTimeout: m.group.Options().Timeout,
+		avoid: map[int]bool{}, keys: map[int]map[int][]transfer.Key{},
 		stop: cancel, done: make(chan struct{}), progress: loading,
 	}
 	previous := m.worker
@@ -264,9 +264,7 @@ func (w *worker) load(ctx context.Context, index int) (_ memory, sum uint32, err
 		}
 		w.store.free(witness, loaded)
 	}
-	slow := time.AfterFunc(slowLoad, func() { w.log.Warn("still loading "+name, "after", slowLoad) })
-	loaded, err := w.store.load(ctx, index)
-	slow.Stop()
+	loaded, err := w.store.loadWithin(ctx, index, w.loadTimeout)
 	if err != nil {
 		return memory{}, 0, err
 	}

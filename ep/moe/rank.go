@@ -85,6 +85,10 @@ func (r *rank) sync() error {
 	if err != nil {
 		return err
 	}
+	return r.switchPlacements()
+}
+
+func (r *rank) switchPlacements() error {
 	status, err := r.weights.Sync(r.ctx)
 	for r.mayRepeat(err) {
 		status, err = r.weights.Sync(r.ctx)
@@ -139,12 +143,22 @@ func (r *rank) refusal() error {
 	return nil
 }
 
+// syncEvery is the number of layers between two calls of Sync while experts move. Ranks with full slots
+// need dozens of calls for a drain.
+const syncEvery = 4
+
 // round runs the layers from the first on, for n batches. It ends early if an expert is lost.
-func (r *rank) round(n, first int) (err error) {
-	began, covered := time.Now(), true
-	for layer := first; layer < len(r.layers) && covered && err == nil; layer++ {
-		covered, err = r.runLayer(layer, n)
+func (r *rank) round(n, first int) error {
+	defer func(began time.Time) { r.lastRound = time.Since(began) }(time.Now())
+	for layer := first; layer < len(r.layers); layer++ {
+		if r.status.Busy && layer > first && layer%syncEvery == 0 {
+			if err := r.switchPlacements(); err != nil || r.status.Missing > 0 {
+				return err
+			}
+		}
+		if covered, err := r.runLayer(layer, n); err != nil || !covered {
+			return err
+		}
 	}
-	r.lastRound = time.Since(began)
-	return err
+	return nil
 }

@@ -84,15 +84,16 @@ const (
 	KindControl   Kind = 16 // payload: a message of package fault
 	KindAgent     Kind = 17 // reserved: it is never sent, and dropped if it arrives
 	KindData      Kind = 32 // a contribution to an operation
-	KindHold      Kind = 33 // the sender has all contributions to operation Seq
+	KindHold      Kind = 33 // the sender, and the ranks in the payload, have all contributions to operation Seq
 	KindNeed      Kind = 34 // asks for the contribution of rank Tag of the group to Seq
 	KindForward   Kind = 35 // answers KindNeed with the contribution of rank Tag
-	KindDone      Kind = 36 // carries only the field Completed
+	KindDone      Kind = 36 // carries the field Completed; package collectives has its flags
 	KindP2P       Kind = 37 // a part of a message, or its flow control: see Header
 	KindName      Kind = 38 // a proposed id for a group that only its own members create
 	KindStep      Kind = 39 // a message of a schedule (collectives/plan)
 	KindQuit      Kind = 40 // the sender has stopped using the group
 	KindReport    Kind = 41 // how the sender spends its time, for the diagnosis of slowdowns
+	KindSummary   Kind = 42 // the contribution for those ranks of the receiver's host that get no rows
 )
 
 // Size of an encoded Header in bytes.

@@ -480,6 +480,9 @@ func (w *World) crashesAtAccess(p *proc) bool {
 // sending is called before each frame is sent. It kills the sender if a crash is planned at this message.
 func (w *World) sending(x *peer, f *device.Frame) {
 	w.traceMessage(x, f)
+	if f.Kind >= wire.KindData {
+		w.dataFrames++
+	}
 	t := &w.messageCrash
 	if t.msg == "" || f.Kind != wire.KindControl || f.Total != 0 {
 		return

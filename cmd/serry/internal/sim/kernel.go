@@ -92,13 +92,14 @@ func (k *kernel) chance(p float64) bool { return k.rnd.Float64() < p }
 // thread is a coroutine of a process.
 type thread struct {
 	*coroutine
-	p     *proc
-	f     func()
-	token uint64
-	over  bool
-	dies  bool
-	futex *word32Key         // the word on which the thread sleeps
-	chs   [2]<-chan struct{} // the channels that it waits for in Await
+	p         *proc
+	f         func()
+	token     uint64
+	over      bool
+	dies      bool
+	futex     *word32Key // the word on which the thread sleeps
+	futexBits uint32
+	chs       [2]<-chan struct{} // the channels that it waits for in Await
 }
 
 // killed is the panic value that unwinds a thread of a dead process.

@@ -131,7 +131,12 @@ func (m memory) Copy(dst, src []byte) {
 }
 
 // Wait implements collectives.Memory.
-func (m memory) Wait(x collectives.Word32, is uint32, d time.Duration) {
+func (m memory) Wait(x collectives.Word32, is uint32, d time.Duration) { m.WaitBits(x, is, allBits, d) }
+
+const allBits = 1<<32 - 1
+
+// WaitBits is Wait for a waiter that only some calls of WakeBits wake.
+func (m memory) WaitBits(x collectives.Word32, is, bits uint32, d time.Duration) {
 	p, w, key := m.p, m.p.w, x.(word32).Uint32
 	t := w.cur
 	if t == nil || t.p != p || p.dead {
@@ -141,7 +146,7 @@ func (m memory) Wait(x collectives.Word32, is uint32, d time.Duration) {
 	if key.Load() != is {
 		return
 	}
-	t.futex = key
+	t.futex, t.futexBits = key, bits
 	w.sleepers = append(w.sleepers, t)
 	w.sleep(t, d)
 	t.awake()
@@ -160,14 +165,17 @@ func (t *thread) awake() {
 }
 
 // Wake implements collectives.Memory.
-func (m memory) Wake(x collectives.Word32) {
+func (m memory) Wake(x collectives.Word32) { m.WakeBits(x, allBits) }
+
+// WakeBits wakes the waiters that have one of these bits.
+func (m memory) WakeBits(x collectives.Word32, bits uint32) {
 	p, w, key := m.p, m.p.w, x.(word32).Uint32
 	p.access()
 	if p.dead {
 		return
 	}
 	for _, t := range w.sleepers {
-		if t.futex == key {
+		if t.futex == key && t.futexBits&bits != 0 {
 			t.futex = nil
 			w.wake(t, w.between(time.Microsecond, 40*time.Microsecond))
 		}

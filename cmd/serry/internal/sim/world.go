@@ -49,14 +49,15 @@ type World struct {
 	outages *outages  // nil: its ranks do not wait for a quorum
 	limits  limits
 
-	sleepers  []*thread
-	accesses  uint64
-	changes   int
-	cut       map[[2]int]int // for each pair (from, to) of hosts, the number of faults that cut it
-	slow      map[[2]int]time.Duration
-	corrupt   int
-	pipeBytes int
-	oneSided  oneSided
+	sleepers   []*thread
+	accesses   uint64
+	changes    int
+	dataFrames int            // how many the groups have sent
+	cut        map[[2]int]int // for each pair (from, to) of hosts, the number of faults that cut it
+	slow       map[[2]int]time.Duration
+	corrupt    int
+	pipeBytes  int
+	oneSided   oneSided
 
 	frameBytes int
 	large      int           // elements of the largest operations
