@@ -47,6 +47,8 @@
 //   - A stream is the frames that push a one-shot operation's large data to one rank. Its window is the start, which the receiver
 //     buffers if it is late. A credit lets the sender go beyond the window.
 //   - A relay passes the rows of an exchange on between remote and local members (relay.go).
+//   - A gateway publishes, for its host, the frames that are the same for all its members (hosts.go). A summary is such a
+//     frame. It stands for a rank's parts without rows.
 //   - A message has landed if the transport wrote it straight into the output, where its receive was posted.
 //
 // # How an operation is decided
@@ -55,7 +57,8 @@
 //     and its input there, and sends them to the remote members.
 //  2. It waits until every member of the version has sealed, or has sent its part. If a call differs, the result is [Mismatch].
 //  3. If there are remote members, the completion hop follows: each rank announces that it holds all that it needs, and waits for
-//     the same announcement from all others. A small operation skips the hop. Each rank instead retains the result, or the
+//     the same announcement from all others. In a large group, one rank announces for its host.
+//     A small operation skips the hop. Each rank instead retains the result, or the
 //     whole inputs of all ranks (whole.go), until all have completed the operation, and forwards them to a survivor that lacks them.
 //     Some GPU exchanges need the hop on one host too (common.hasHop), and so does a disputed dispatch (claim.go).
 //  4. The rank records the sequence number that it is about to complete. It then advances the control word to that number with a

@@ -24,7 +24,7 @@ import (
 
 func TestMain(m *testing.M) {
 	harness.Main(m, map[string]harness.Program{"ep": stepProgram, "bench": benchProgram, "new": newProgram,
-		"drawn": drawnProgram, "overlap": overlapProgram, "erring": erringProgram})
+		"drawn": drawnProgram, "overlap": overlapProgram, "erring": erringProgram, "by host": byHostProgram})
 }
 
 // pairs creates a group of all ranks of a world, with the options that Open needs.

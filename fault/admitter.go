@@ -197,8 +197,10 @@ func (a *admitter) maintain() {
 	case a.now-r.askedAt >= a.cfg.HeartbeatLimit:
 		a.abandon("the joining process stopped asking")
 	case r.boundary != 0 && r.blockedSince == 0 && !slices.EqualFunc(a.assignRanks(), r.joiners, sameProcess):
-		a.abandon("the set of joining processes has changed") // no caller is waiting yet, so starting again costs nothing
-		a.nextAt = a.now
+		a.start() // no caller is waiting yet, so the request can simply be replaced by one with the present joiners
+		if a.admission == r {
+			a.abandon("no joining process is left")
+		}
 	case a.lasted(r.blockedSince, limit):
 		a.timeouts++
 		if r.boundary == 0 {

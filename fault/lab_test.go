@@ -275,6 +275,29 @@ func TestStoppedCoordinatorStays(t *testing.T) {
 	l.goOn()
 }
 
+// A busy leader answers after many times the BallotTimeout.
+func TestASlowLeaderKeepsItsAdmission(t *testing.T) {
+	l := newLab(t, []int{0, 0, 1, 1})
+	leader, paused, proposers := l.rank(0), false, Set{}
+	l.w.before = func(p *proc, e Effect) bool {
+		s, _ := e.(Send)
+		if _, ok := s.Msg.(prepare); ok {
+			proposers.Add(p.id.Slot)
+			if !paused {
+				paused = true
+				l.w.at(l.w.now+1, func() { l.w.pause(leader, simHL/2) })
+			}
+		}
+		return false
+	}
+	l.w.newProc(2).join(-1)
+	l.run(3 * simHL)
+	l.wantView(2, "0 1 2 3 4")
+	if proposers != SetOf(0) {
+		t.Errorf("ranks %v have proposed", proposers)
+	}
+}
+
 func TestDeadlock(t *testing.T) {
 	l := newLab(t, []int{0, 0, 1}, SetOf(0, 1), SetOf(0, 1))
 	l.rank(1).order = []uint64{1, 101, 100, 1} // the other ranks use the order 1, 100, 101, 1
