@@ -69,7 +69,8 @@ func (c *Comm) advance(o *Op, head, completes bool) Status {
 	belowCut := ended // a view change has decided the operation already
 	if o.published == 0 && !c.reusable(o) {
 		c.entered.Store(stampOf(v.Epoch, o.Seq))
-		if head && len(v.remotes) > 0 || v.hosts != nil { // remote members may be waiting for their staging buffers too, and need to know this rank's progress
+		awaited := head || o.Kind == Exchange && v.hosts != nil // a host's acknowledgement would not wake its caller
+		if awaited && len(v.remotes) > 0 {                      // remote members may be waiting for their staging buffers too, and need to know this rank's progress
 			c.Tell()
 		}
 		return Blocked

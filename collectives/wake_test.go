@@ -94,6 +94,7 @@ func newWakeWorld(programs []string) *wakeWorld {
 	w := &wakeWorld{}
 	w.c = &Comm{common: common{mem: w}}
 	w.c.waker = waker{common: &w.c.common, gen: &wakeWord{w: w}, waiters: &wakeWord{w: w}}
+	w.c.cur.Store(&Version{})
 	for _, p := range programs {
 		t := &wakeThread{}
 		w.threads = append(w.threads, t)
