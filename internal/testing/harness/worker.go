@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// RepairAndReplace tests the MoE worker of the Go and C examples, which checks its own sums. It runs four
+// RepairAndReplace tests the MoE worker of the C example, which checks its own sums. It runs four
 // ranks. Twice it kills one, waits for the repair, and waits until a replacement serves experts. Then it drains
 // one rank, and at last all others at once. It returns what a survivor has logged.
 func RepairAndReplace(t *testing.T, program string) (log string) {
