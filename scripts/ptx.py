@@ -44,7 +44,7 @@ FENCED = {
         "st unkept < ret",
         "st part < ret",
     ],
-    "sum": ["ld row < ld part", "ld part < st withdrawal"],
+    "check": ["entry < ld part", "ld part < st withdrawal"],
     "command": ["entry < st withdrawal", "entry < ld reader", "st withdrawal < ld reader", "entry < st restart"],
 }
 
@@ -87,10 +87,8 @@ def accesses(ptx: str, kernel: str) -> tuple[list[str], list[list[int]]]:
     for i, line in enumerate(lines):
         access = re.fullmatch(r"(ld|st)\.relaxed\.sys\..*// (\w+)", line)
         names.append(" ".join(access.groups()) if access else {"fence.sc.sys;": "fence", "ret;": "ret"}.get(line, "" if i else "entry"))
-        if kernel == "sum" and line.startswith("ld.global.v"):
-            names[-1] = "ld row"
         targets = [lines.index(f"{label}:") for label in re.findall(r"\bbra\S*\s+(\S+);", line)]
-        goes_on = i + 1 < len(lines) and not line.startswith(("bra", "ret"))
+        goes_on = i + 1 < len(lines) and not line.startswith(("bra", "ret", "trap"))
         successors.append(targets + [i + 1] * goes_on)
     return names, successors
 

@@ -272,6 +272,7 @@ func (b *Buffer) restart() error {
 	}
 	b.locked(func() {
 		b.err = nil
+		b.rearm()
 		for s := range b.known {
 			s.reported.Store(s.failure.Load() != nil)
 		}

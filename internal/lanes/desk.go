@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"sync"
 	"time"
@@ -40,6 +41,7 @@ type desk struct {
 	held     [Count]*Session       // the last one that each lane was granted
 	tag      uint64
 	err      error // why a lane is out, or must not go on
+	watchdog watchdog
 }
 
 // Request is a lane's request for a session.
@@ -96,6 +98,7 @@ func (d *desk) request() (Request, error) {
 		return Request{}, errClosed
 	}
 	d.notice()
+	d.watch()
 	for lane := range d.pinned.mailboxes {
 		m := &d.pinned.mailboxes[lane]
 		if word := m.Request.Load(); word>>kernels.LaneRanks != m.Granted.Load() {
@@ -103,6 +106,32 @@ func (d *desk) request() (Request, error) {
 		}
 	}
 	return Request{}, nil
+}
+
+// watch makes the next dispatch trap if the program ignores that its buffer has stopped.
+func (d *desk) watch() {
+	boxes := &d.pinned.mailboxes
+	if !d.watchdog.observe(boxes[0].Vain.Load()+boxes[1].Vain.Load(), time.Now()) {
+		return
+	}
+	log := slog.Default()
+	for s := range d.known {
+		log = s.link.group.Internal(portKey).Log()
+	}
+	log.Error("graphs are still replayed on a buffer that has stopped, and give zeros, so the next one fails this process's GPU; "+
+		"read the mask after each pass, and reset the buffer", "for", vainLimit, "why", d.err)
+	for lane := range boxes {
+		boxes[lane].Trap.Store(1)
+	}
+}
+
+// rearm resets the watchdog. The GPU must be idle, and the caller holds mu.
+func (d *desk) rearm() {
+	d.watchdog = watchdog{}
+	for lane := range d.pinned.mailboxes {
+		d.pinned.mailboxes[lane].Vain.Store(0)
+		d.pinned.mailboxes[lane].Trap.Store(0)
+	}
 }
 
 // Grant answers a request. If s is nil, the lane goes out.

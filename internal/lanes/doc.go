@@ -38,7 +38,7 @@
 // A gate never masks a peer by itself. It goes out if a peer has dropped it, if its host says so, if the program
 // has made a mistake, or after twice the timeout plus 10 s. It then withdraws its seal. Later kernels leave the
 // outbox alone, give zeros, and mask all ranks, until [Buffer.Reset]. That waits for the peers that may still
-// gather the lane's tokens.
+// gather the lane's tokens. If dispatches go on for 10 s without a reset, the host logs why, and makes the next gate trap.
 //
 // The folder model has the protocol for spin. The orderings are described beside the kernels.
 package lanes

@@ -3,6 +3,7 @@ package lanes
 import (
 	"os/exec"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -28,4 +29,15 @@ func FuzzParseCard(f *testing.F) {
 			require.Less(t, c.Rank, uint32(8))
 		}
 	})
+}
+
+func TestWatchdogCountsOnlyWhileDispatchesGoOn(t *testing.T) {
+	var w watchdog
+	at := func(seconds int64) time.Time { return time.Unix(1000+seconds, 0) }
+	require.False(t, w.observe(0, at(0)))
+	require.False(t, w.observe(58, at(100)))
+	require.False(t, w.observe(116, at(109)))
+	require.False(t, w.observe(116, at(500)), "the program has paused")
+	require.True(t, w.observe(117, at(501)))
+	require.False(t, w.observe(118, at(502)), "it reports once")
 }

@@ -249,6 +249,33 @@ def test_a_full_graph_through_mistakes_and_a_kill(run, interface):  # noqa: F811
     run(functools.partial(mistakes_and_a_kill, interface=interface), RANKS, dead=[0], env=ON)
 
 
+def replays_without_a_reset(rank, device):
+    layer = Layer("mooncake elastic", rank, device).capture()
+    layer.check()
+    if rank == 1:
+        layer.inputs[0][1].fill_(EXPERTS)
+    layer.graph.replay()
+    layer.check(lost=range(RANKS))
+    began = time.monotonic()
+    if rank == 0:  # it pauses, as vLLM does
+        time.sleep(12)
+        layer.recover()
+    else:
+        with pytest.raises(RuntimeError, match="CUDA"):
+            while time.monotonic() < began + 120:
+                layer.graph.replay()
+                torch.cuda.synchronize()
+                time.sleep(0.1)
+        assert time.monotonic() > began + 5
+    meet("end", rank, range(RANKS))
+    if rank:  # its context has failed
+        die()
+
+
+def test_a_stopped_buffer_does_not_go_on_giving_zeros(run):  # noqa: F811
+    run(replays_without_a_reset, RANKS, dead=[1, 2], env=ON)
+
+
 def costs(rank, device):
     layer, (x, ids, weights), driver = Layer("mooncake elastic", rank, device), on(device, batch(rank, 4)), gpu_torch.driver(rank)
 
@@ -268,14 +295,14 @@ def costs(rank, device):
 
     step()
     nothing, eager = counted(lambda: None)[0], counted(step)[0]
-    assert (eager["launches"], eager["waits"]) == (8, nothing["waits"])
+    assert (eager["launches"], eager["waits"]) == (9, nothing["waits"])
     graph = torch.cuda.CUDAGraph(keep_graph=True)
     with torch.cuda.graph(graph):
         step()
     nodes = ctypes.c_size_t()
     driver.call("cuGraphGetNodes", graph.raw_cuda_graph(), 0, ctypes.byref(nodes))
     graph.replay()
-    assert nodes.value == 8 and counted(graph.replay) == counted(captured(x.neg)[0].replay)
+    assert nodes.value == 9 and counted(graph.replay) == counted(captured(x.neg)[0].replay)
 
     sent, before = [layer.dispatch(x, ids) for _ in range(2)], driver.counts()["launches"]
     with pytest.raises(RuntimeError, match="at most two steps"):

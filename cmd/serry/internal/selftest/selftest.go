@@ -148,21 +148,26 @@ func lead(ctx context.Context, folder string, d time.Duration, kill func(), pass
 	if err := t.survive(ctx, kill); err != nil {
 		return fmt.Errorf("kill: %w", err)
 	}
-	passed("kill", "the outbox of a killed process stayed intact, and the next steps went on without it")
+	passed("kill", "the outbox of a process that was killed during its steps stayed intact, and the next steps went on without it")
 	return nil
+}
+
+// beginRound gives all ranks the order of rank 0.
+func (t *tester) beginRound(ctx context.Context, order []byte) (*lanes.Session, error) {
+	if _, err := t.world.Broadcast(ctx, pg.U8(order), 0); err != nil {
+		return nil, err
+	}
+	t.round++
+	return t.link.Session(ctx)
 }
 
 // runRound runs one round of the test that rank 0 names.
 func (t *tester) runRound(ctx context.Context, test byte) error {
 	order := []byte{test}
-	if _, err := t.world.Broadcast(ctx, pg.U8(order), 0); err != nil {
-		return err
-	}
-	s, err := t.link.Session(ctx)
+	s, err := t.beginRound(ctx, order)
 	if err != nil {
 		return err
 	}
-	t.round++
 	w, before := t.stress, s.Lane(0).Progress().Arrived
 	if order[0] == timing {
 		w = t.timed
@@ -223,8 +228,8 @@ func spin(d time.Duration) {
 	}
 }
 
-// evict drops rank 1 when the GPU has reached an operation. That rank's host is not told, so its GPU runs on.
-func (t *tester) evict(ctx context.Context, s *lanes.Session, at uint64) error {
+// runUntil queues a round, and returns when the GPU has reached an operation.
+func (t *tester) runUntil(ctx context.Context, s *lanes.Session, at uint64) error {
 	lane := s.Lane(0)
 	lane.Close() // until all passes are queued
 	err := t.stress.queue(t.round, t.stress.pass)
@@ -232,6 +237,12 @@ func (t *tester) evict(ctx context.Context, s *lanes.Session, at uint64) error {
 	for lane.Progress().Arrived < at && err == nil {
 		err = errors.Join(ctx.Err(), t.buffer.Err())
 	}
+	return err
+}
+
+// evict drops rank 1 when the GPU has reached an operation. That rank's host is not told, so its GPU runs on.
+func (t *tester) evict(ctx context.Context, s *lanes.Session, at uint64) error {
+	err := t.runUntil(ctx, s, at)
 	for i := range lanes.Count {
 		s.Lane(i).Install(0, s.Lane(i).Close(), slots.Of(0), "")
 	}
@@ -266,23 +277,26 @@ func (t *tester) time(ctx context.Context) error {
 	return err
 }
 
-// survive kills the other process, lets the driver reuse its memory, and reads its outbox again.
+// survive kills the other process in the middle of a round, lets the driver reuse its memory, and reads its outbox.
+// The round's tokens are fewer than those of the timed step, so the rest of those must still be there.
 func (t *tester) survive(ctx context.Context, kill func()) error {
-	s, err := t.link.Session(ctx)
+	tokens := large.input(t.round<<16, 1)[:2*large.tokens*large.hidden]
+	s, err := t.beginRound(ctx, []byte{rows})
 	if err != nil {
 		return err
 	}
-	outbox := gpu.Bytes(s.Pages[0].Outbox[1]+kernels.LaneTableBytes, 3*int(t.buffer.Card().PartBytes))
-	before, after := make([]byte, len(outbox)), make([]byte, len(outbox))
-	if err := t.stream.CopyAndWait(ctx, before, outbox); err != nil {
-		return err
-	}
+	outbox := gpu.Bytes(s.Pages[0].Outbox[1]+kernels.LaneTableBytes, len(tokens))
+	err = t.runUntil(ctx, s, s.Lane(0).Progress().Arrived+1+rand.Uint64N(passes))
 	kill()
-	if err := errors.Join(overwriteFreeMemory(ctx, 4*len(outbox)), t.stream.CopyAndWait(ctx, after, outbox)); err != nil {
+	if err := errors.Join(err, t.expect(t.stress, both, first)); err != nil {
 		return err
 	}
-	tokens := large.input(t.round<<16, 1)[:2*large.tokens*large.hidden]
-	if !bytes.Equal(before, after) || !bytes.HasPrefix(after, tokens) {
+	found, overwritten := make([]byte, len(tokens)), 2*small.tokens*small.hidden
+	free := 12 * int(t.buffer.Card().PartBytes)
+	if err := errors.Join(overwriteFreeMemory(ctx, free), t.stream.CopyAndWait(ctx, found, outbox)); err != nil {
+		return err
+	}
+	if !bytes.Equal(found[overwritten:], tokens[overwritten:]) {
 		return errors.New("the outbox of a killed process has changed")
 	}
 	return errors.Join(t.stress.queue(t.round, t.stress.pass), t.expect(t.stress, first))

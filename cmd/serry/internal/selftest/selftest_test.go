@@ -18,7 +18,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	small.hidden, large.tokens, large.hidden = 64, 4, 64
+	small.hidden, large.tokens, large.hidden = 64, 12, 64
 	peer := func(args []string, _ io.Writer) error { return Peer(context.Background(), args[0]) }
 	harness.Main(m, map[string]harness.Program{"peer": peer, "rank": rankMain})
 }

@@ -241,14 +241,15 @@ INLINE void report(const LaneParams& p, const Outbox& box, u32 t) {
 }
 
 // serry_lane_sum has the arithmetic of vec.WeightedSum. It reads the results where their experts' ranks have packed them.
-SERRY_KERNEL(serry_lane_sum, LaneParams) {
+// With at most 64 registers, the blocks of 128 tokens fit in one wave of an H100.
+SERRY_KERNEL(__launch_bounds__(256, 4) serry_lane_sum, LaneParams) {
   constexpr u32 kTerms = 8; // whose loads are under way together
   Outbox& box = own(p);
   const u32 set = box.lane.set, pieces = pieces_of(row_bytes(p), kWarpBytes);
   EACH_UNIT(u, p.tokens * pieces) {
     const u32 t = u % p.tokens, at = u / p.tokens * kWarpBytes + 16 * thread(), end = (t + 1) * p.top_k;
     if (at >= row_bytes(p)) continue;
-    u32 sum[8] = {}, v[8], owners = 0;
+    u32 sum[8] = {}, v[8];
     NO_UNROLL for (u32 i = t * p.top_k; i < end; i += kTerms) {
       Packed rows[kTerms] = {};
       u32 weights[kTerms] = {}; // a missing term adds +0, which changes no sum that began with +0
@@ -258,20 +259,26 @@ SERRY_KERNEL(serry_lane_sum, LaneParams) {
         const u32 owner = term.expert / p.local_experts;
         if (owner >= kRanks || !has(set, owner)) continue;
         rows[j] = *global_const<Packed>(result_at(p, box.lane.outbox[owner], p.rank, box.entries[i + j].slot()) + at);
-        weights[j] = term.weight, owners |= 1 << owner;
+        weights[j] = term.weight;
       }
       UNROLL for (u32 j = 0; j < kTerms; j++) {
         unpack<kBF16>(v, rows[j]);
         UNROLL for (u32 n = 0; n < 8; n++) sum[n] = add(sum[n], mul(v[n], weights[j]));
       }
     }
-    if (owners && parts_reused(p, box.lane, owners)) { // all threads that come here write the same values
-      go_out(p, box.lane, kDropped);
-      tell_caller(p, box.lane);
-      UNROLL for (u32 n = 0; n < 8; n++) sum[n] = 0;
-    }
     store(p.out + (u64)t * row_bytes(p) + at, sum, 8, kBF16, 2);
   }
+  EACH_ITEM(t, p.tokens) report(p, box, t);
+}
+
+// serry_lane_check follows the sum, and takes it back if a peer has meanwhile given this rank's part to a replacement.
+// That happens only to an evicted rank, so one thread suffices.
+SERRY_KERNEL(serry_lane_check, LaneParams) {
+  Outbox& box = own(p);
+  if (box.lane.out || !parts_reused(p, box.lane)) return;
+  go_out(p, box.lane, kDropped);
+  tell_caller(p, box.lane);
+  EACH_ITEM(i, p.tokens * row_bytes(p) / 4) word(p.out, i) = 0;
   EACH_ITEM(t, p.tokens) report(p, box, t);
 }
 

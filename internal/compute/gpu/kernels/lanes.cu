@@ -25,8 +25,8 @@ struct Page {
 
 // Mailbox is the pinned host memory of one lane, through which it asks for a session.
 struct Mailbox {
-  u64 request, problem, answer, padding[13]; // written by the GPU
-  u64 granted, page, timeout, masked; // written by the host
+  u64 request, problem, answer, vain, padding[12]; // written by the GPU
+  u64 granted, page, timeout, masked, trap; // written by the host
 };
 
 // Lane is the state that only its own GPU uses. A graph knows just its address, so members can change.
@@ -292,15 +292,21 @@ INLINE void claim_parts(const LaneParams& p, const Lane& lane) {
   }
 }
 
-// parts_reused reports whether the results that this thread has read from some ranks may be for a replacement.
-INLINE bool parts_reused(const LaneParams& p, const Lane& lane, u32 owners) {
+// parts_reused reports whether the results that the sum has read may be for a replacement.
+INLINE bool parts_reused(const LaneParams& p, const Lane& lane) {
   const u64 tag = lane.tag;
   u64 boxes[kRanks], tags[kRanks], differences = 0;
-  EACH_RANK(r) boxes[r] = outbox_or_own(p, lane, owners, r);
+  EACH_RANK(r) boxes[r] = outbox_or_own(p, lane, lane.set, r);
   fence();
   EACH_RANK(r) tags[r] = LOAD(part, global_const<Outbox>(boxes[r])->part_tag[p.rank]);
   EACH_RANK(r) differences |= tags[r] ^ tag;
   return differences;
+}
+
+// count_in_vain tells the host of a dispatch on a lane that is out. The host decides when that has gone on for too long.
+INLINE void count_in_vain(const LaneParams& p) {
+  if (LOAD(trap, mailbox_of(p).trap)) asm volatile("trap;");
+  STORE(vain, mailbox_of(p).vain, LOAD(vain, mailbox_of(p).vain) + 1);
 }
 
 // tell_caller clears the lost ranks in the caller's mask, and writes the contributors of a combine.
@@ -321,6 +327,8 @@ SERRY_KERNEL(serry_lane_gate, LaneParams) {
     if (problem) go_out(p, lane, problem);
     if (p.phase == kDispatching) claim_parts(p, lane);
     lane.phase = (p.phase + 1) % 4, lane.missing = ~lane.set;
+  } else if (p.phase == kDispatching) {
+    count_in_vain(p);
   }
   tell_caller(p, lane);
 }

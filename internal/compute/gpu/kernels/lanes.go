@@ -61,14 +61,16 @@ type Mailbox struct {
 	Request atomic.Uint64 // the number of requests<<LaneRanks, and the caller's active ranks
 	Problem atomic.Uint64 // why the lane is out
 	Answer  atomic.Uint64 // to a Command
-	_       [13]uint64
+	Vain    atomic.Uint64 // counts the dispatches on the lane while it is out
+	_       [12]uint64
 
 	// The host writes these.
 	Granted atomic.Uint64 // the number of the request that Page answers
 	Page    atomic.Uint64 // the address of a Page, or 0 for a refusal
 	Timeout atomic.Int64  // for an answer
 	Masked  atomic.Uint64 // the ranks that Lanes.Mask always reports
-	_       [12]uint64
+	Trap    atomic.Uint64 // if it is not 0, the next of the dispatches that Vain counts traps
+	_       [11]uint64
 }
 
 // Problem says why a lane has gone out.
@@ -88,7 +90,7 @@ const (
 	Order
 )
 
-// Phase is a quarter of a step. Each takes two kernels.
+// Phase is a quarter of a step. Each takes two kernels, and the last three.
 type Phase uint32
 
 // The phases, in their order.
@@ -96,7 +98,7 @@ const (
 	Dispatch Phase = iota // stage and seal
 	Receive               // gate and gather
 	Combine               // pack and seal
-	Sum                   // gate and sum
+	Sum                   // gate, sum and check
 )
 
 // Command changes a lane while its GPU is idle.
@@ -157,7 +159,7 @@ type Lanes struct {
 	blocks int
 	params laneParams
 
-	stage, seal, gate, gather, pack, sum, mask, command gpu.Function
+	stage, seal, gate, gather, pack, sum, check, mask, command gpu.Function
 }
 
 // NewLanes loads the kernels, which waits for all work on the GPU.
@@ -166,7 +168,7 @@ func NewLanes(batch *gpu.Batch) (_ *Lanes, err error) {
 	l := &Lanes{batch: batch, blocks: blocksPerProcessor * max(d.Processors, 1)}
 	for name, f := range map[string]*gpu.Function{
 		"stage": &l.stage, "seal": &l.seal, "gate": &l.gate, "gather": &l.gather, "pack": &l.pack, "sum": &l.sum,
-		"mask": &l.mask, "command": &l.command,
+		"check": &l.check, "mask": &l.mask, "command": &l.command,
 	} {
 		if *f, err = d.Function(&lanesPTX, "serry_lane_"+name); err != nil {
 			return nil, err
@@ -195,6 +197,7 @@ func (l *Lanes) Run(lane Lane, phase Phase, s *Step) {
 	case Sum:
 		l.thread(l.gate)
 		l.warps(l.sum, ownPieces)
+		l.thread(l.check)
 	}
 }
 

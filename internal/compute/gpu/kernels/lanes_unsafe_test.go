@@ -50,7 +50,7 @@ func newLaneRank(t *testing.T, device int, rank uint32, value float32) *laneRank
 	return &laneRank{m, kernels, Lane{Outbox: box, Sibling: box, Mailbox: at(&m.mailbox), PartBytes: 16, Rank: rank}}
 }
 
-// runUpToSum runs a step in a new session, without its last kernel.
+// runUpToSum runs a step in a new session, without its last two kernels.
 func runUpToSum(t *testing.T, tag uint64, members ...*laneRank) {
 	for _, r := range members {
 		page := &r.pages[tag-1]
@@ -93,6 +93,7 @@ type laneResult struct {
 func (r *laneRank) finish(t *testing.T) laneResult {
 	k := r.kernels
 	k.warps(k.sum, 1)
+	k.thread(k.check)
 	k.Mask(r.lane, at(&r.mask), 2)
 	require.NoError(t, k.batch.Submit())
 	require.NoError(t, k.batch.Stream().Synchronize(t.Context()))

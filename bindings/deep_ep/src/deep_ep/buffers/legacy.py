@@ -81,10 +81,10 @@ class Buffer(serry.ep.Buffer):
     def get_local_buffer_tensor(
         self, dtype: torch.dtype, size: Sequence[int] | None = None, offset: int = 0, use_rdma_buffer: bool = False
     ) -> torch.Tensor:
-        """Returns scratch memory of num_nvl_bytes or num_rdma_bytes, from an offset in elements. Steps do not use it."""
+        """Returns host memory of num_nvl_bytes or num_rdma_bytes, from an offset in elements. Steps do not use it."""
         if use_rdma_buffer not in self._scratch:
             nbytes = self.num_rdma_bytes if use_rdma_buffer else self.num_nvl_bytes
-            self._scratch[use_rdma_buffer] = torch.empty(nbytes, dtype=torch.uint8, device="cuda" if torch.cuda.is_initialized() else "cpu")
+            self._scratch[use_rdma_buffer] = torch.empty(nbytes, dtype=torch.uint8, device="cpu")
         memory = self._scratch[use_rdma_buffer]
         elements = memory[: len(memory) // dtype.itemsize * dtype.itemsize].view(dtype)
         count = 0 if size is None else math.prod(size)

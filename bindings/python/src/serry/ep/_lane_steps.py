@@ -1,4 +1,4 @@
-"""Low-latency steps on the lanes. Each call queues two kernels and waits for nothing, whether or not it is captured."""
+"""Low-latency steps on the lanes. Each call queues its kernels and waits for nothing, whether or not it is captured."""
 
 from __future__ import annotations
 

@@ -36,6 +36,7 @@ inline uint32_t running_gpu; // the bit of the GPU that runs the current kernel
 void* outside(uint64_t address, size_t size, size_t alignment, bool write);
 unsigned shuffle_xor(unsigned mask, unsigned value, int lane_mask);
 uint64_t nanoseconds();
+[[noreturn]] void trap();
 
 // suspend lets other streams run, if the kernel is one that waits. dawdle sometimes does, which widens the races between processes.
 void suspend();

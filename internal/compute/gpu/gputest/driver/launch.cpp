@@ -70,6 +70,8 @@ static struct {
   jump(now.abort);
 }
 
+void trap() { fault(CUDA_ERROR_LAUNCH_FAILED, "trap", 0); }
+
 void* outside(uint64_t address, size_t size, size_t alignment, bool write) {
   if (address % alignment) fault(CUDA_ERROR_MISALIGNED_ADDRESS, "misaligned access to", address);
   if (void* p = mapped_address(address, size)) return state.counts.host_bytes += size, p;

@@ -128,6 +128,7 @@ template <Unsigned T> INSTRUCTION LdRelaxedSysGlobal(Bits address, Bits& d) { d 
 template <Unsigned T> INSTRUCTION StRelaxedSysGlobal(Bits address, Bits a) {
   sim::dawdle(), *sim::translate<volatile T, true>(address) = a;
 }
+template <class = void> INSTRUCTION Trap() { sim::trap(); }
 template <class = void> INSTRUCTION FenceScSys() { __atomic_thread_fence(__ATOMIC_SEQ_CST), sim::dawdle(); }
 template <class T> INSTRUCTION Nanosleep(Bits) { sim::suspend(); }
 

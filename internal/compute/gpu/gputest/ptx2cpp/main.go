@@ -20,7 +20,7 @@ import (
 
 var (
 	comment     = regexp.MustCompile(`//.*`)
-	kernel      = regexp.MustCompile(`(?s)\.entry (\w+)\(\s*\.param \.align \d+ \.b8 (\w+)\[(\d+)\]\s*\)\s*\{(.*?)\n\}`)
+	kernel      = regexp.MustCompile(`(?s)\.entry (\w+)\(\s*\.param \.align \d+ \.b8 (\w+)\[(\d+)\]\s*\)[^{]*\{(.*?)\n\}`)
 	registers   = regexp.MustCompile(`^\.reg \.\w+\s+%(\w+)<(\d+)>;$`)
 	label       = regexp.MustCompile(`^\$(\w+):$`)
 	instruction = regexp.MustCompile(`^(?:@(!?)%(\w+) )?([a-z][\w.]*)\s*(.*);$`)
