@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/internal/testing/long"
 )
 
@@ -326,4 +327,26 @@ func TestEveryOrderOfAnExchangeByHost(t *testing.T) {
 	for name, cfg := range configs {
 		t.Run(name, func(t *testing.T) { cfg.search(t, faultsEvery) })
 	}
+}
+
+// A member may send anything in the frames that pass through a gateway.
+func FuzzGatewayFrames(f *testing.F) {
+	cfg := hostsConfig{hosts: []int{0, 0, 0, 1, 1}, offers: true}
+	for range 2 * len(cfg.hosts) {
+		cfg.arenas = append(cfg.arenas, make([]byte, dirBytes+cfg.shape().Bytes()))
+	}
+	for kind := range uint8(3) {
+		f.Add(kind, uint8(flagAsk), uint8(0), uint64(1), bytes.Repeat([]byte{255}, 8+callBytes+16))
+	}
+	f.Fuzz(func(t *testing.T, kind, flags, phase uint8, seq uint64, payload []byte) {
+		w := cfg.replay(nil)
+		frame := device.Frame{Payload: payload, Header: wire.Header{Flags: flags, Phase: phase, Version: 1, Seq: seq, Inc: 1}}
+		frame.Kind = []wire.Kind{wire.KindSummary, wire.KindHold, wire.KindDone}[kind%3]
+		for _, x := range w.ranks[:3] {
+			x.comm.Frame(3, &frame)
+		}
+		for _, x := range w.ranks[:3] {
+			require.NotEqual(t, Done, x.comm.Step(&x.op, true), "rank 4 has sent nothing")
+		}
+	})
 }

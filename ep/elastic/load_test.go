@@ -219,12 +219,24 @@ func TestALoadThatHangsKeepsItsSlotButNotTheWorker(t *testing.T) {
 	s := newStore(&Config{Layers: 1, Experts: 2, Slots: 1, Arrays: [][][]byte{{make([]byte, 1)}},
 		LoadSlot: func(context.Context, int, int, int) error { <-release; return nil }}, nil)
 	_, err := s.loadWithin(t.Context(), 0, time.Millisecond)
-	require.ErrorContains(t, err, "expert 0 of layer 0 within the group's timeout")
+	require.ErrorContains(t, err, "expert 0 of layer 0 within 1ms")
 	_, err = s.loadWithin(t.Context(), 1, limit)
 	require.ErrorContains(t, err, "an earlier load has not returned")
 	close(release)
 	require.Eventually(t, func() bool {
 		_, err := s.loadWithin(t.Context(), 1, limit)
+		return err == nil
+	}, limit, time.Millisecond)
+}
+
+func TestSlowStorageGetsMoreTime(t *testing.T) {
+	slow := func(context.Context, int, int) ([]byte, error) {
+		time.Sleep(20 * time.Millisecond)
+		return []byte{1}, nil
+	}
+	s := newStore(&Config{Layers: 1, Experts: 1, Load: slow}, nil)
+	require.Eventually(t, func() bool {
+		_, err := s.loadWithin(t.Context(), 0, 5*time.Millisecond)
 		return err == nil
 	}, limit, time.Millisecond)
 }

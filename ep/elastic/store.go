@@ -59,6 +59,7 @@ type store struct {
 	loadFailed atomic.Bool // see member.loadFailed
 	freeing    sync.WaitGroup
 	loading    sync.Mutex // held while a call of loadWithin reads from storage, also after its timeout
+	lateLoads  int        // how many have timed out; loading guards it
 
 	directory   directory
 	published   []byte         // its contents
@@ -139,10 +140,12 @@ func (s *store) load(ctx context.Context, index int) (memory, error) {
 
 // loadWithin is load with a timeout, so that storage that hangs on one host does not hold up the repair on all.
 // The memory of a call that has timed out stays taken until that call returns, and no other load starts meanwhile.
+// The timeout then doubles, so that storage that is only slow gives the expert in the end.
 func (s *store) loadWithin(ctx context.Context, index int, timeout time.Duration) (memory, error) {
 	if !s.loading.TryLock() {
 		return memory{}, fmt.Errorf("cannot load %s: an earlier load has not returned yet", s.name(index))
 	}
+	timeout = max(timeout, timeout<<min(s.lateLoads, 10)) // the product may overflow
 	type outcome struct {
 		memory
 		err error
@@ -168,8 +171,9 @@ func (s *store) loadWithin(ctx context.Context, index int, timeout time.Duration
 		s.loading.Unlock()
 		return o.memory, o.err
 	case <-time.After(timeout):
+		s.lateLoads++
 		close(abandoned)
-		return memory{}, fmt.Errorf("cannot load %s within the group's timeout of %v; check the storage", s.name(index), timeout)
+		return memory{}, fmt.Errorf("cannot load %s within %v; check the storage", s.name(index), timeout)
 	}
 }
 

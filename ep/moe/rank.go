@@ -29,6 +29,7 @@ type rank struct {
 	lastRound    time.Duration // how long the layers took
 	status       elastic.Status
 	missingSince time.Time // since when Status.Missing has not fallen
+	draining     bool      // it has asked for a drain
 	refusedAt    time.Time // when its drain was first refused
 	warned       bool      // of that
 	demand       [2]int64  // the most batches of any rank, and minus the first layer that one needs
@@ -118,6 +119,7 @@ func (r *rank) drained() bool {
 	if !r.lanes.empty() {
 		return false
 	}
+	r.draining = true
 	done, err := r.weights.Drain()
 	if err != nil && r.refusedAt.IsZero() {
 		r.refusedAt = time.Now()
@@ -152,6 +154,9 @@ func (r *rank) round(n, first int) error {
 	defer func(began time.Time) { r.lastRound = time.Since(began) }(time.Now())
 	for layer := first; layer < len(r.layers); layer++ {
 		if r.status.Busy && layer > first && layer%syncEvery == 0 {
+			if r.draining { // otherwise this Sync would end a request that was refused
+				_, _ = r.weights.Drain()
+			}
 			if err := r.switchPlacements(); err != nil || r.status.Missing > 0 {
 				return err
 			}
