@@ -52,6 +52,7 @@ type ret struct {
 	group, call uint64
 	epoch       uint64 // the epoch in which the operation ran
 	ref         Ref
+	issuedAt    int64
 }
 
 // pendingCall is an operation that the process under check has called, and has not yet returned from.

@@ -41,7 +41,7 @@ func (c *Checker) checkProcess(p int) {
 			if v == 0 {
 				v = epoch
 			}
-			c.rets = append(c.rets, ret{e.Group, e.Call, v, ref})
+			c.rets = append(c.rets, ret{e.Group, e.Call, v, ref, o.at})
 			switch e.Outcome {
 			case OK:
 				c.checkSuccess(ref, o)

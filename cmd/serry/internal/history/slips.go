@@ -23,6 +23,9 @@ func (c *Checker) checkLayers(rs []ret) {
 	}
 }
 
+// worldGroup is the ID of the group in which a Clash happens.
+const worldGroup = 1
+
 // clashTime returns when established ranks began to make different calls, which may be never.
 func (c *Checker) clashTime() int64 {
 	if i := slices.IndexFunc(c.run.Faults, func(d Fault) bool { return d.What == Clash }); i >= 0 {
@@ -37,8 +40,9 @@ func (c *Checker) checkSlips() {
 	clash := c.clashTime()
 	for _, r := range c.rets {
 		e, refs := c.event(r.ref), []Ref{r.ref}
+		clashes := r.issuedAt >= clash && e.Op == Barrier && e.Group == worldGroup // a slow rank may be in an earlier one
 		switch failed := slipped && e.Outcome == Failed; {
-		case e.Time >= clash && e.Op == Barrier && e.Outcome != Failed:
+		case clashes && e.Outcome != Failed:
 			c.violate("P14", refs, "%s returns from a mismatch with %s", c.who(r.ref.Proc), describe(e))
 		case failed && strings.Contains(e.Why, "context canceled"):
 			c.violate("P13", refs, "%s pays for a rank that has ended: %s", c.who(r.ref.Proc), e.Why)
