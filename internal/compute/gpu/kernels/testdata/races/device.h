@@ -4,8 +4,12 @@
 #include <cstdint>
 
 namespace sim {
-struct Index { unsigned x, y, z; };
-struct Kernel { Kernel(const char* name, size_t size, void (*run)(const void*), bool warps, bool waits); };
+struct Index {
+  unsigned x, y, z;
+};
+struct Kernel {
+  Kernel(const char* name, size_t size, void (*run)(const void*), bool warps, bool waits);
+};
 inline bool watching;
 inline uint64_t fences;
 void note(uint64_t address, unsigned size, bool write, bool strong);

@@ -23,12 +23,20 @@ struct Params {
   u64 x, ids, weights, out, scales, counts, stats, sources, ranges, outcome, active, timeout, layer;
   u32 ranks, tokens, max_tokens, top_k, id_columns, local, hidden, fp8, column_major, stats_size;
 };
-struct Entry { void (*run)(const void*); bool warps; };
-static auto& kernels() { static std::map<std::string, Entry> all; return all; }
+struct Entry {
+  void (*run)(const void*);
+  bool warps;
+};
+static auto& kernels() {
+  static std::map<std::string, Entry> all;
+  return all;
+}
 sim::Kernel::Kernel(const char* name, size_t, void (*run)(const void*), bool warps, bool) { kernels()[name + 11] = {run, warps}; }
 
 constexpr u64 kBase = 0xc0000000, kRoom = 16ull << 30, kMany = ~0u, kTable = 3 << 19;
-struct Shadow { u32 writer, reader; };
+struct Shadow {
+  u32 writer, reader;
+};
 static Shadow* shadow;
 static u64 top = kBase, host_end, own_start, own_end;
 static struct { u64 races, local, wide, narrow, strong, host; } seen;
@@ -53,11 +61,15 @@ void sim::note(u64 address, unsigned size, bool write, bool strong) {
 // The 32 threads of a warp are fibers, which take turns at each shuffle.
 static Entry running;
 static Params params;
-static void *places[33][5];
+static void* places[33][5];
 static unsigned lane, turn, finished, values[2][32];
 [[gnu::noinline]] static void jump(int to) { __builtin_longjmp(places[to], 1); }
-[[gnu::noinline]] static void pass(int from, int to) { if (!__builtin_setjmp(places[from])) jump(to); }
-static void fiber() { for (;;) pass(lane, 32), running.run(&params), finished++; }
+[[gnu::noinline]] static void pass(int from, int to) {
+  if (!__builtin_setjmp(places[from])) jump(to);
+}
+static void fiber() {
+  for (;;) pass(lane, 32), running.run(&params), finished++;
+}
 [[gnu::noinline]] static void start_fiber() {
   static ucontext_t context;
   getcontext(&context), context.uc_stack = {new char[66000], 0, 66000}, makecontext(&context, fiber, 0);
@@ -75,8 +87,9 @@ static void launch(const char* name, const Params& p, u32 warps) {
   for (blockIdx.x = 0; blockIdx.x < gridDim.x; blockIdx.x++)
     for (u32 t = 0; t < blockDim.x; t += running.warps ? 32 : 1) {
       if (!running.warps) threadIdx.x = t, running.run(&params);
-      else for (finished = 0; finished < 32; turn++)
-        for (lane = 0; lane < 32; lane++) threadIdx.x = t + lane, pass(32, lane);
+      else
+        for (finished = 0; finished < 32; turn++)
+          for (lane = 0; lane < 32; lane++) threadIdx.x = t + lane, pass(32, lane);
     }
   if (!sim::watching) return;
   printf("%-6s %4u blocks, %lu races, %lu fences; local rows %.2f MB; peers: rows %.2f MB, %lu small loads, %lu strong loads; host %lu\n",
@@ -85,10 +98,14 @@ static void launch(const char* name, const Params& p, u32 warps) {
 }
 
 static float widen(uint16_t v) { return __builtin_bit_cast(float, u32(v) << 16); }
-static uint16_t narrow(float v) { u32 f = __builtin_bit_cast(u32, v); return (f + 0x7fff + (f >> 16 & 1)) >> 16; }
+static uint16_t narrow(float v) {
+  u32 f = __builtin_bit_cast(u32, v);
+  return (f + 0x7fff + (f >> 16 & 1)) >> 16;
+}
 
 int main(int argc, char** argv) {
-  const u32 n = atoi(argv[1]), tokens = atoi(argv[2]), most = atoi(argv[3]), h = atoi(argv[4]), local = atoi(argv[5]), k = atoi(argv[6]), fp8 = atoi(argv[7]);
+  const u32 n = atoi(argv[1]), tokens = atoi(argv[2]), most = atoi(argv[3]), h = atoi(argv[4]), local = atoi(argv[5]), k = atoi(argv[6]),
+            fp8 = atoi(argv[7]);
   const int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
   if (mmap(at<void>(kBase), kRoom, 3, flags | MAP_FIXED_NOREPLACE, -1, 0) == MAP_FAILED) return 2;
   shadow = static_cast<Shadow*>(mmap(nullptr, kRoom * sizeof(Shadow), 3, flags, -1, 0));
@@ -101,13 +118,40 @@ int main(int argc, char** argv) {
   std::iota(experts.begin(), experts.end(), 0);
   for (u32 r = 0; r < n; r++) {
     own_start = top;
-    Params& p = out[r] = {take(kTable + (n + 1) * part), take(kTable), host + 1024 * r, part, r, 0, take(2 * tokens * h), take(8 * tokens * k),
-      take(4 * tokens * k), take(2 * rows * h), take(rows * h / 32), take(4 * local), take(4 * local), take(4 * rows), take(8 * local * n),
-      take(4 + 4 * tokens * (k + 1)), 0, 0, 0, n, tokens, most, k, k, local, h, fp8, 1, 4};
+    Params& p = out[r] = {take(kTable + (n + 1) * part),
+                          take(kTable),
+                          host + 1024 * r,
+                          part,
+                          r,
+                          0,
+                          take(2 * tokens * h),
+                          take(8 * tokens * k),
+                          take(4 * tokens * k),
+                          take(2 * rows * h),
+                          take(rows * h / 32),
+                          take(4 * local),
+                          take(4 * local),
+                          take(4 * rows),
+                          take(8 * local * n),
+                          take(4 + 4 * tokens * (k + 1)),
+                          0,
+                          0,
+                          0,
+                          n,
+                          tokens,
+                          most,
+                          k,
+                          k,
+                          local,
+                          h,
+                          fp8,
+                          1,
+                          4};
     back[r] = p, back[r].x = fp8 ? take(2 * rows * h) : p.out, back[r].out = take(2 * tokens * h), own_end = top;
     for (u32 i = 0; i < tokens * h; i++) at<uint16_t>(p.x)[i] = narrow(random() / 4e9f - 0.5f);
     for (u32 i = 0; i < tokens * k; i++) at<float>(p.weights)[i] = random() / 4e9f;
-    for (u32 t = 0; t < tokens; t++) std::shuffle(experts.begin(), experts.end(), random), memcpy(at<u64>(p.ids) + t * k, experts.data(), 8 * k);
+    for (u32 t = 0; t < tokens; t++)
+      std::shuffle(experts.begin(), experts.end(), random), memcpy(at<u64>(p.ids) + t * k, experts.data(), 8 * k);
   }
   for (Params& p : out) { // each lane begins in a session, as after adopt
     u64 *page = at<u64>(p.mailbox + 512), *state = at<u64>(p.box + 256 + 4 * 4096 + 8 * 16384);
@@ -115,8 +159,18 @@ int main(int argc, char** argv) {
     for (u32 r = 0; r < n; r++) state[4 + r] = page[17 + r] = ~0ull, state[14 + r] = out[r].box, at<u64>(p.box)[11 + r] = 1;
   }
   const u32 own = tokens * ((2 * h + 511) / 512), all = n * most * ((2 * h + 2047) / 2048);
-  const struct { const char* name; u32 phase, warps; } order[] = {{"stage", 0, n * local + tokens * k + own}, {"seal", 0, 0},
-    {"gate", 1, 0}, {"gather", 1, all}, {"pack", 2, all}, {"seal", 2, 0}, {"gate", 3, 0}, {"sum", 3, own}, {"check", 3, 0}};
+  const struct {
+    const char* name;
+    u32 phase, warps;
+  } order[] = {{"stage", 0, n * local + tokens * k + own},
+               {"seal", 0, 0},
+               {"gate", 1, 0},
+               {"gather", 1, all},
+               {"pack", 2, all},
+               {"seal", 2, 0},
+               {"gate", 3, 0},
+               {"sum", 3, own},
+               {"check", 3, 0}};
   for (auto [name, phase, warps] : order)
     for (u32 r = 0; r < n; r++) {
       Params p = (phase < 2 ? out : back)[r];
