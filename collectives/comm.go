@@ -295,7 +295,7 @@ func (c *Comm) Tidy() bool {
 func (c *Comm) Done() uint64 { return c.own.done.Load() }
 
 // Install ends the current version at the cut, starts the next one, and wakes the waiters. If fail is not empty, the group fails
-// permanently with that reason. Acknowledge must be called afterwards, since those of a host count only in their version.
+// permanently with that reason. Acknowledge must be called afterwards, since a host's acknowledgement counts only in its version.
 func (c *Comm) Install(epoch, cut uint64, members []Member, fail string) *Version {
 	before := c.cur.Load()
 	v := c.version(before, epoch, cut, members)

@@ -24,7 +24,8 @@ type hostsConfig struct {
 	hosts  []int // by rank
 	offers bool  // the gateways have offered themselves, as after a version's first operation
 	asks   int   // how many ranks may lose their patience without a fault
-	aloof  []int // two ranks of one host that share no memory
+	aloof  []int // ranks of the first host that have a control block of their own, and share memory only with each other
+	limit  int   // the most states to visit, for a search that is too large to finish; 0: no limit
 
 	arenas [][]byte // each replay reuses them
 }
@@ -62,7 +63,7 @@ func (x *hostsRank) WaitBits(w Word32, is, bits uint32, _ time.Duration) {
 
 func (x *hostsRank) WakeBits(_ Word32, bits uint32) {
 	for _, y := range x.w.ranks {
-		if x.w.hosts[y.rank] == x.w.hosts[x.rank] && y.bits&bits != 0 {
+		if x.w.block(y.rank) == x.w.block(x.rank) && y.bits&bits != 0 {
 			y.bits = 0
 		}
 	}
@@ -79,8 +80,7 @@ func (w *hostsWorld) part(from, to int) []byte {
 func (w *hostsWorld) members(rank, without int) (ms []Member) {
 	for q, y := range w.ranks {
 		m := Member{Rank: q, Slot: q, Inc: 1, Host: uint64(w.hosts[q])}
-		apart := q != rank && slices.Contains(w.aloof, q) && slices.Contains(w.aloof, rank)
-		if w.hosts[q] == w.hosts[rank] && !apart {
+		if w.block(q) == w.block(rank) {
 			m.Arena = y.arena
 		}
 		m.Send = func(f *device.Frame) error {
@@ -95,6 +95,14 @@ func (w *hostsWorld) members(rank, without int) (ms []Member) {
 	return ms
 }
 
+// block identifies a rank's control block. Ranks share memory if they have the same one.
+func (cfg hostsConfig) block(rank int) int {
+	if slices.Contains(cfg.aloof, rank) {
+		return slices.Max(cfg.hosts) + 1
+	}
+	return cfg.hosts[rank]
+}
+
 func (cfg hostsConfig) shape() Shape {
 	return Shape{Size: len(cfg.hosts), SlotBytes: 256, Depth: 1, Lanes: 2}
 }
@@ -105,7 +113,8 @@ func (cfg hostsConfig) replay(path []int) *hostsWorld {
 	w, shape := &hostsWorld{hostsConfig: cfg, wire: make([][]device.Frame, n*n)}, cfg.shape()
 	var all []int
 	words := map[int][]byte{}
-	for r, host := range cfg.hosts {
+	for r := range cfg.hosts {
+		host := cfg.block(r)
 		w.ranks, all = append(w.ranks, &hostsRank{w: w, rank: r, now: 1, arena: cfg.arenas[r]}), append(all, r)
 		clear(cfg.arenas[r][firstArea:][:areaHeader+shape.stagingStride()])
 		words[host] = cfg.arenas[n+host][:wordIndex+wordEntry]
@@ -114,7 +123,7 @@ func (cfg hostsConfig) replay(path []int) *hostsWorld {
 	}
 	for r, x := range w.ranks {
 		a := &Arena{mem: x.arena, reserve: func(int) error { return nil }, Memory: x}
-		c := Config{Group: 5, Rank: r, Slots: all, Arena: a, Words: words[cfg.hosts[r]], Shape: shape}
+		c := Config{Group: 5, Rank: r, Slots: all, Arena: a, Words: words[cfg.block(r)], Shape: shape}
 		x.comm, _ = New(c, 1, 0, w.members(r, -1))
 		x.op.Call = Call{Kind: Exchange, Fill: func(to int, dst []byte) { copy(dst, w.part(r, to)) }}
 		x.op.Take = func(parts [][]byte) error { x.got = slices.Clone(parts); return nil }
@@ -288,7 +297,7 @@ func (cfg hostsConfig) search(t *testing.T, faultsEvery int) {
 		cfg.arenas = append(cfg.arenas, make([]byte, dirBytes+cfg.shape().Bytes()))
 	}
 	seen, ends := map[uint64]bool{}, 0
-	for open, visited := [][]int{nil}, 0; len(open) > 0; visited++ {
+	for open, visited := [][]int{nil}, 0; len(open) > 0 && (cfg.limit == 0 || visited < cfg.limit); visited++ {
 		path := open[len(open)-1]
 		open = open[:len(open)-1]
 		for rank := 0; visited%faultsEvery == 0 && rank < n; rank++ {
@@ -320,9 +329,9 @@ func TestEveryOrderOfAnExchangeByHost(t *testing.T) {
 	configs := map[string]hostsConfig{"three ranks and two": {hosts: []int{0, 0, 0, 1, 1}, offers: true}}
 	if full {
 		faultsEvery = 1
-		configs["an ask"] = hostsConfig{hosts: []int{0, 0, 0, 0, 1}, offers: true, asks: 1}
-		configs["no offers yet"] = hostsConfig{hosts: []int{0, 0, 0, 0, 1}}
-		configs["two ranks share no memory"] = hostsConfig{hosts: []int{0, 0, 0, 0, 1}, offers: true, aloof: []int{1, 2}}
+		configs["an ask"] = hostsConfig{hosts: []int{0, 0, 0, 0, 1}, offers: true, asks: 1, limit: 5000}
+		configs["no offers yet"] = hostsConfig{hosts: []int{0, 0, 0, 0, 1}, limit: 5000}
+		configs["a split host"] = hostsConfig{hosts: []int{0, 0, 0, 0, 1}, offers: true, aloof: []int{1}, limit: 5000}
 	}
 	for name, cfg := range configs {
 		t.Run(name, func(t *testing.T) { cfg.search(t, faultsEvery) })

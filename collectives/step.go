@@ -69,8 +69,10 @@ func (c *Comm) advance(o *Op, head, completes bool) Status {
 	belowCut := ended // a view change has decided the operation already
 	if o.published == 0 && !c.reusable(o) {
 		c.entered.Store(stampOf(v.Epoch, o.Seq))
-		awaited := head || o.Kind == Exchange && v.hosts != nil // a host's acknowledgement would not wake its caller
-		if awaited && len(v.remotes) > 0 {                      // remote members may be waiting for their staging buffers too, and need to know this rank's progress
+		// Remote members may be waiting for their staging buffers too, and need to know this rank's progress. The caller of an
+		// exchange waits even if that is not the head, and a host's acknowledgement would not wake it.
+		awaited := head || o.Kind == Exchange && v.hosts != nil
+		if awaited && len(v.remotes) > 0 {
 			c.Tell()
 		}
 		return Blocked

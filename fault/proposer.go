@@ -25,7 +25,7 @@ type proposer struct {
 	highest Ballot   // the highest ballot seen in this epoch; before the first, only its Num is set
 
 	pendingSince Time         // when this epoch first had something to decide; 0: it has nothing
-	tries        int          // the ballots started since pendingSince; each doubles the time until this process takes over again
+	tries        int          // the ballots started since pendingSince; each doubles a leader's wait before its next one
 	quietSince   Time         // when this process last heard of another's ballot, or began to wait for one; 0: it does not wait
 	takeoverAt   Time         // when it starts a ballot unless it hears more; 0: not scheduled
 	askedAt      map[int]Time // by rank: when we first sent a prepare that this member has not answered

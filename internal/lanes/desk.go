@@ -118,7 +118,7 @@ func (d *desk) watch() {
 	for s := range d.known {
 		log = s.link.group.Internal(portKey).Log()
 	}
-	log.Error("graphs are still replayed on a buffer that has stopped, and give zeros, so the next one fails this process's GPU; "+
+	log.Error("the program still replays graphs on a stopped buffer, which gives zeros, so the next replay ends in a CUDA error; "+
 		"read the mask after each pass, and reset the buffer", "for", vainLimit, "why", d.err)
 	for lane := range boxes {
 		boxes[lane].Trap.Store(1)
