@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.uber.org/goleak"
 
+	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/rendezvous"
 	"github.com/serry-project/serry/rendezvous/storetest"
 )
@@ -34,8 +35,9 @@ func opener(t *testing.T, url string) func() rendezvous.Store {
 	}
 }
 
+// serve uses a reserved port, so that no other test's server gets it once this one is closed.
 func serve(t *testing.T) *rendezvous.Server {
-	s, err := rendezvous.Listen(soon(t), "127.0.0.1:0", nil)
+	s, err := rendezvous.Listen(soon(t), "127.0.0.1:"+harness.FreePort(t), nil)
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, s.Close()) })
 	return s
