@@ -82,6 +82,8 @@ func (w *World) Boundary(ctx context.Context, attach func() []byte) (Passed, err
 	w.track.EndLocal(l, outcomeOf(err), w.messages.epoch())
 	if err != nil {
 		w.proc.returningError()
+	} else if len(p.Joined) > 0 {
+		w.welcomeJoiners(ctx)
 	}
 	return p, err
 }

@@ -35,6 +35,11 @@ func (p epPort) ListenHost() string {
 // Private makes a group with the same ranks that only package ep uses. Its exchanges have no size limit. All active members call it.
 // It succeeds even if ranks die meanwhile. A replacement gets the group that its rank already has, and found is true.
 func (p epPort) Private(ctx context.Context, purpose string) (g *Group, found bool, err error) {
+	return p.PrivateOf(ctx, purpose, p.g.worldRanks)
+}
+
+// PrivateOf is Private for some world ranks of the group, which alone call it.
+func (p epPort) PrivateOf(ctx context.Context, purpose string, ranks []int) (g *Group, found bool, err error) {
 	w, name := p.g.w, fmt.Sprintf("ep %s of group %x", purpose, p.g.id)
 	if p.g.closedHere.Load() {
 		return nil, false, fmt.Errorf("%w: group %x", ErrClosed, p.g.id)
@@ -45,7 +50,7 @@ func (p epPort) Private(ctx context.Context, purpose string) (g *Group, found bo
 	opts := Options{Mode: Raise, Pairs: true, SlotBytes: anySlotBytes, Timeout: p.g.opts.Timeout}
 	found = w.Given(name)
 	for {
-		g, err = w.Named(ctx, name, p.g.worldRanks, opts)
+		g, err = w.Named(ctx, name, ranks, opts)
 		if err == nil {
 			g.forEP.purpose.Store(&purpose)
 		}

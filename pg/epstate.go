@@ -1,6 +1,7 @@
 package pg
 
 import (
+	"context"
 	"slices"
 	"sync/atomic"
 
@@ -18,7 +19,8 @@ type epState struct {
 	inherited   []byte                        // the state that this process inherited as a joiner; it never changes
 	experts     atomic.Pointer[experts.Table] // see expertTable
 
-	needs atomic.Pointer[func(active, leaving Set) bool] // see epPort.SetNeeds
+	needs          atomic.Pointer[func(active, leaving Set) bool] // see epPort.SetNeeds
+	afterAdmission atomic.Pointer[func(context.Context)]          // see epPort.AfterAdmission
 }
 
 // expertTable returns the experts that each rank must have loaded. The caller must not change it.

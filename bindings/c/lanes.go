@@ -83,8 +83,9 @@ func newLink(id C.serry_group, words []uint64) error {
 	if !ok {
 		return first(errLanes, l.Close(context.Background()))
 	}
-	if words[2] != 0 {
-		l.DrainAtBoundaries()
+	l.DrainAtBoundaries()
+	if err := b.Introduce(l, words[2] != 0); err != nil {
+		return first(err, l.Close(context.Background()))
 	}
 	words[0], words[1] = handles.add(l), uint64(flag(l.SpansHosts()))
 	if words[0] == 0 {
@@ -97,25 +98,24 @@ func callBuffer(call C.int, b *lanes.Buffer, words []uint64, data []byte) error 
 	switch call {
 	case C.SERRY_LANES_CARD:
 		words[0] = uint64(copy(data, b.Card().Encode()))
-	case C.SERRY_LANES_MAP:
+	case C.SERRY_LANES_MAP, C.SERRY_LANES_GROW_LIKE:
 		card, err := lanes.ParseCard(data)
-		if err == nil {
+		if err == nil && call == C.SERRY_LANES_MAP {
 			_, err = b.Map(card)
+		} else if err == nil {
+			b.GrowLike(card)
+			words[0] = uint64(flag(b.Card().Grown))
 		}
 		return err
-	case C.SERRY_LANES_FITS, C.SERRY_LANES_RUN:
+	case C.SERRY_LANES_FITS, C.SERRY_LANES_GROW, C.SERRY_LANES_RUN:
 		if len(data) != int(unsafe.Sizeof(kernels.Step{})) {
 			return refuse(C.SERRY_ERR_ARGUMENT, "serry_lanes: a step cannot have %d bytes", len(data))
 		}
-		step := (*kernels.Step)(unsafe.Pointer(&data[0]))
-		if call == C.SERRY_LANES_FITS {
-			return b.Fits(step)
-		}
-		return b.Run(uintptr(words[0]), int(words[1]), kernels.Phase(words[2]), step)
+		return callStep(call, b, words, (*kernels.Step)(unsafe.Pointer(&data[0])))
 	case C.SERRY_LANES_MASK:
 		return b.Mask(uintptr(words[0]), words[1])
 	case C.SERRY_LANES_SET_MASKED:
-		b.SetMasked(uint8(words[0]))
+		b.SetMasked(uint8(words[0]), uint8(words[1]))
 	case C.SERRY_LANES_SKIP:
 		return b.Skip(uint8(words[0]))
 	case C.SERRY_LANES_CHECK:
@@ -128,40 +128,85 @@ func callBuffer(call C.int, b *lanes.Buffer, words []uint64, data []byte) error 
 		abandoned, err := b.Reset()
 		words[0] = uint64(flag(abandoned))
 		return err
-	case C.SERRY_LANES_REQUEST:
-		r, err := b.NextRequest()
-		words[0], words[1], words[2] = uint64(r.Lane), r.Number, uint64(r.Mask)
+	case C.SERRY_LANES_SESSION, C.SERRY_LANES_CAN_GROW:
+		s, err := b.Session(&patience{}, uint8(words[0]))
+		words[0] = uint64(flag(call == C.SERRY_LANES_CAN_GROW && err == nil && b.CanGrow(s)))
 		return err
-	case C.SERRY_LANES_GRANT:
-		return grant(b, lanes.Request{Lane: int(words[0] % lanes.Count), Number: words[1]}, words[2])
+	case C.SERRY_LANES_ROUTE:
+		b.Route(routerOf(b, words))
+	case C.SERRY_LANES_MAP_MEMBERS:
+		if l, ok := get[*lanes.Link](words[0]); ok {
+			ctx := &patience{}
+			b.MapMembers(ctx, l)
+			return ctx.err
+		}
 	case C.SERRY_LANES_CLOSE:
 		return b.Close()
 	default:
-		return errLanes
+		return callRouter(call, b.Router(), words, data)
 	}
 	return nil
 }
 
-// grant leaves the request open after an error, so that the caller can note that before the lane goes out.
-func grant(b *lanes.Buffer, r lanes.Request, link uint64) (err error) {
-	var s *lanes.Session
-	if l, ok := get[*lanes.Link](link); ok {
-		s, err = l.Session(context.Background())
+func callStep(call C.int, b *lanes.Buffer, words []uint64, step *kernels.Step) error {
+	switch call {
+	case C.SERRY_LANES_RUN:
+		return b.Run(uintptr(words[0]), int(words[1]), kernels.Phase(words[2]), step)
+	case C.SERRY_LANES_GROW:
+		return b.Grow(step)
 	}
-	if err == nil {
-		b.Grant(r, s)
+	if words[0] != 0 && b.Outgrown(step) {
+		return nil
 	}
-	return err
+	words[0] = 0
+	return b.Fits(step)
+}
+
+func routerOf(b *lanes.Buffer, words []uint64) lanes.Router {
+	switch l, ok := get[*lanes.Link](words[0]); {
+	case words[2] != 0:
+		return lanes.NewMeeting(b)
+	case !ok:
+		return nil
+	case words[1] != 0:
+		return lanes.NewSubsets(b, l)
+	default:
+		return l
+	}
+}
+
+// callRouter ignores a call that is for another kind of Router.
+func callRouter(call C.int, r lanes.Router, words []uint64, data []byte) error {
+	if s, ok := r.(*lanes.Subsets); ok && call == C.SERRY_LANES_KNOW {
+		s.Know(lanes.Losses{Epoch: words[0], Present: uint8(words[1]), Gone: uint8(words[2])})
+	}
+	m, ok := r.(*lanes.Meeting)
+	if !ok {
+		return nil
+	}
+	switch call {
+	case C.SERRY_LANES_INVITE:
+		store, err := newStore(*(**C.serry_store)(unsafe.Pointer(&words[1])))
+		if err != nil {
+			return err
+		}
+		timeout, join := time.Duration(words[2]), time.Duration(words[3])
+		m.Invite(lanes.Invitation{Ranks: uint8(words[0]), Store: store, Via: string(data), Timeout: timeout, JoinTimeout: join})
+	case C.SERRY_LANES_MISSING:
+		words[0] = uint64(m.Missing())
+	case C.SERRY_LANES_RETIRE:
+		m.Retire(uint8(words[0]))
+	}
+	return nil
 }
 
 func callLink(call C.int, l *lanes.Link, words []uint64) (err error) {
 	switch call {
-	case C.SERRY_LANES_FORM:
-		_, err = l.Session(&patience{})
 	case C.SERRY_LANES_SET_TIMEOUT:
 		l.SetTimeout(time.Duration(words[0]))
 	case C.SERRY_LANES_AGREED:
 		words[0], words[1] = l.Agreed()
+		words[2] = uint64(flag(l.Refused()))
 	case C.SERRY_LANES_UNLINK:
 		err = l.Close(context.Background())
 	default:

@@ -11,22 +11,29 @@ enum serry_lanes_call {
   SERRY_LANES_NEW, /* no object; GPU, rank, ranks, bytes; gives a buffer */
   SERRY_LANES_CARD, /* fills data, and gives the length */
   SERRY_LANES_MAP, /* data is a card */
-  SERRY_LANES_FITS, /* data is a kernels.Step */
+  SERRY_LANES_FITS, /* whether it may grow; gives whether it must; data is a kernels.Step */
+  SERRY_LANES_CAN_GROW, /* mask; gives the answer */
+  SERRY_LANES_GROW, /* data is a kernels.Step */
+  SERRY_LANES_GROW_LIKE, /* data is a card; gives whether the buffer has ever grown */
   SERRY_LANES_RUN, /* stream, lane, phase; data is a kernels.Step */
   SERRY_LANES_MASK, /* stream, address */
-  SERRY_LANES_SET_MASKED, /* ranks */
+  SERRY_LANES_SET_MASKED, /* masked ranks, lost ranks */
   SERRY_LANES_SKIP, /* ranks */
   SERRY_LANES_CHECK,
   SERRY_LANES_FAIL, /* data is the reason */
   SERRY_LANES_DRAIN,
   SERRY_LANES_RESET, /* gives whether steps were abandoned */
-  SERRY_LANES_REQUEST, /* gives lane, number, mask */
-  SERRY_LANES_GRANT, /* lane, number, and a link or 0 */
+  SERRY_LANES_SESSION, /* mask */
+  SERRY_LANES_ROUTE, /* a link or 0, whether its subsets count, whether ranks meet instead */
+  SERRY_LANES_KNOW, /* epoch, present, gone */
+  SERRY_LANES_INVITE, /* ranks, a serry_store, nanoseconds, nanoseconds of a join; data is serry_config.via */
+  SERRY_LANES_MISSING, /* gives ranks */
+  SERRY_LANES_RETIRE, /* ranks */
+  SERRY_LANES_MAP_MEMBERS, /* a link */
   SERRY_LANES_CLOSE,
-  SERRY_LANES_LINK, /* of a serry_group; buffer, members, whether boundaries drain; gives a link, and whether it spans hosts */
-  SERRY_LANES_FORM, /* of a link */
+  SERRY_LANES_LINK, /* of a serry_group; buffer, members, whether it may grow; gives a link, and whether it spans hosts */
   SERRY_LANES_SET_TIMEOUT, /* of a link; nanoseconds */
-  SERRY_LANES_AGREED, /* of a link; gives epoch, ranks */
+  SERRY_LANES_AGREED, /* of a link; gives epoch, ranks, and whether it is refused */
   SERRY_LANES_UNLINK, /* of a link */
 };
 

@@ -2,6 +2,7 @@
 #include "allocator.hpp"
 #include "backend.hpp"
 #include "callbacks.hpp"
+#include "store.hpp"
 
 #include <torch/csrc/utils/pybind.h>
 
@@ -260,6 +261,10 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
     Callback::end(std::chrono::seconds(1));
     interruption = nullptr; // Python is there to destroy it, as yet
   }, NoGil());
+
+  py::class_<Meeting>(m, "Meeting")
+      .def(py::init<c10::intrusive_ptr<c10d::Store>>())
+      .def_property_readonly("address", [](const Meeting& x) { return reinterpret_cast<uintptr_t>(x.table()); });
 
   py::class_<Outcome, c10d::Work, c10::intrusive_ptr<Outcome>>(m, "Work")
       .def_property_readonly("active", [](Outcome& w) { return mask(outcome(w).active); })

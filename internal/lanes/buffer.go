@@ -6,8 +6,10 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
+	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 )
@@ -26,12 +28,17 @@ const (
 type Buffer struct {
 	desk
 	device   *gpu.Device
-	outboxes *outboxes
+	outboxes atomic.Pointer[outboxes] // Grow replaces them
 	host     []byte
-	lanes    [Count]kernels.Lane
-	stream   gpu.Stream // for commands
+	stream   gpu.Stream    // for commands
+	skipped  atomic.Uint32 // the argument of Skip
+
+	router    atomic.Pointer[Router]
+	stop      context.CancelFunc // ends answer
+	answering sync.WaitGroup
 
 	launching sync.Mutex // guards the following
+	lanes     [Count]kernels.Lane
 	batch     *gpu.Batch
 	kernels   *kernels.Lanes // nil once the Buffer is closed
 }
@@ -58,52 +65,69 @@ func New(d *gpu.Device, rank, ranks int, resultBytes uint64) (_ *Buffer, err err
 	if b.host, err = d.Pinned(pinnedBytes); err != nil {
 		return nil, err
 	}
-	part := (resultBytes/uint64(Count*ranks) + 255) &^ 255
-	card := Card{GPU: d.UUID, PartBytes: part, Rank: uint32(rank), Ranks: uint32(ranks)}
-	if b.outboxes, err = newOutboxes(d, card); err != nil {
+	clear(b.host)
+	b.pinned = asPinned(b.host)
+	for i := range b.pinned.mailboxes {
+		b.pinned.mailboxes[i].Timeout.Store(int64(leastGrantTimeout))
+	}
+	part := aligned(resultBytes / uint64(Count*ranks))
+	o, err := newOutboxes(d, Card{GPU: d.UUID, PartBytes: part, Rank: uint32(rank), Ranks: uint32(ranks)})
+	if err != nil {
 		d.FreePinned(b.host)
 		return nil, err
 	}
-	clear(b.host)
-	b.pinned = asPinned(b.host)
-	own := b.addresses(b.outboxes.own)
-	for i := range b.lanes {
-		mailbox := &b.pinned.mailboxes[i]
-		mailbox.Timeout.Store(int64(leastGrantTimeout))
-		b.lanes[i] = kernels.Lane{
-			Outbox: own[i], Sibling: own[1-i], Mailbox: addressOf(mailbox), PartBytes: part, Rank: card.Rank,
-		}
-		b.batch.Zero(gpu.Bytes(own[i], kernels.LaneTableBytes))
-	}
-	if err := errors.Join(b.batch.Submit(), b.Drain()); err != nil {
+	b.outboxes.Store(o)
+	ctx, stop := context.WithCancel(context.Background())
+	b.stop = stop
+	b.answering.Go(func() {
+		defer bug.Caught()
+		b.answer(ctx)
+	})
+	if err := b.startLanes(); err != nil {
 		return nil, errors.Join(err, b.Close())
 	}
 	return b, nil
 }
 
-func (b *Buffer) addresses(m *gpu.Memory) [Count]uint64 {
-	return [Count]uint64{gpu.Address(m.Bytes), gpu.Address(m.Bytes) + b.outboxes.card.laneBytes()}
+func aligned(partBytes uint64) uint64 { return (partBytes + 255) &^ 255 }
+
+// startLanes puts new lanes into the outboxes. The GPU must be idle.
+func (b *Buffer) startLanes() error {
+	o := b.outboxes.Load()
+	own := o.addresses(o.own)
+	var mailboxes [Count]uint64
+	b.locked(func() {
+		b.held = [Count]*Session{}
+		for i := range mailboxes {
+			m := &b.pinned.mailboxes[i]
+			m.Request.Store(0)
+			m.Granted.Store(0)
+			mailboxes[i] = addressOf(m)
+		}
+	})
+	err := b.launch(b.stream.Handle(), func() {
+		for i := range b.lanes {
+			b.lanes[i] = kernels.Lane{
+				Outbox: own[i], Sibling: own[1-i], Mailbox: mailboxes[i], PartBytes: o.card.PartBytes, Rank: b.rank,
+			}
+			b.batch.Zero(gpu.Bytes(own[i], kernels.LaneTableBytes))
+		}
+	})
+	return errors.Join(err, b.Drain())
 }
 
 // Card implements GPU.
 func (b *Buffer) Card() Card {
-	c := b.outboxes.card
+	c := b.outboxes.Load().card
 	b.locked(func() { c.Tag = b.tag })
 	return c
 }
 
-// Map implements GPU. CUDA allows a new mapping to wait for the GPU, so map a rank before a gate waits for it.
-func (b *Buffer) Map(c Card) ([Count]uint64, error) {
-	m, err := b.outboxes.memory(c)
-	if err != nil {
-		return [Count]uint64{}, err
-	}
-	return b.addresses(m), nil
-}
-
 // Fits returns Unsupported unless the lanes can run steps of this shape. All ranks of a session get the same.
-func (b *Buffer) Fits(s *kernels.Step) error {
-	card, multiple := &b.outboxes.card, [...]uint32{8, 128, 128, 512}[min(s.FP8, kernels.Exponents)]
+func (b *Buffer) Fits(s *kernels.Step) error { return b.outboxes.Load().card.fits(s) }
+
+func (card *Card) fits(s *kernels.Step) error {
+	multiple := [...]uint32{8, 128, 128, 512}[min(s.FP8, kernels.Exponents)]
 	for _, limit := range [...]struct {
 		what    string
 		n, most uint64
@@ -121,10 +145,15 @@ func (b *Buffer) Fits(s *kernels.Step) error {
 	if s.Hidden%multiple != 0 {
 		return Unsupported(fmt.Sprintf("the hidden size %d is no multiple of %d", s.Hidden, multiple))
 	}
-	if part := 2 * uint64(s.MaxTokens*min(s.TopK, s.LocalExperts)) * uint64(s.Hidden); part > card.PartBytes {
+	if part := partBytes(s, s.TopK); part > card.PartBytes {
 		return Unsupported(fmt.Sprintf("the step needs a buffer of %d bytes", part*Count*uint64(card.Ranks)))
 	}
 	return nil
+}
+
+// partBytes returns the room that one source's results need with a given top-k.
+func partBytes(s *kernels.Step, topK uint32) uint64 {
+	return 2 * uint64(s.MaxTokens) * uint64(min(topK, s.LocalExperts)) * uint64(s.Hidden)
 }
 
 // Run queues a phase of a step on a stream, which may be capturing. The phases of a lane must run one after the
@@ -143,7 +172,7 @@ func (b *Buffer) Run(stream uintptr, lane int, phase kernels.Phase, s *kernels.S
 // Mask queues a kernel that writes 1 into int32 [ranks] for each rank that is masked, or that the steps before it
 // have lacked. It masks all ranks if a lane is out.
 func (b *Buffer) Mask(stream uintptr, out uint64) error {
-	return b.launch(stream, func() { b.kernels.Mask(b.lanes[0], out, int(b.outboxes.card.Ranks)) })
+	return b.launch(stream, func() { b.kernels.Mask(b.lanes[0], out, int(b.outboxes.Load().card.Ranks)) })
 }
 
 func (b *Buffer) launch(stream uintptr, add func()) error {
@@ -185,7 +214,7 @@ func (b *Buffer) Drain() error {
 	}
 	var needed map[[16]byte]bool
 	b.locked(func() { needed = b.needed() })
-	b.outboxes.prune(needed)
+	b.outboxes.Load().prune(needed)
 	return nil
 }
 
@@ -212,6 +241,7 @@ func (b *Buffer) Skip(ranks uint8) error {
 	if err := b.Drain(); err != nil {
 		return err
 	}
+	b.skipped.Store(uint32(ranks))
 	_, err := b.command(kernels.Skip, ranks)
 	return err
 }
@@ -288,7 +318,7 @@ func (b *Buffer) livingReader(readers [Count]uint64) (rank int, timeout time.Dur
 		if s == nil {
 			continue
 		}
-		reads := func(m member) bool { return readers[lane]>>m.rank&1 != 0 && b.outboxes.alive(m.outbox) }
+		reads := func(m member) bool { return readers[lane]>>m.rank&1 != 0 && b.outboxes.Load().alive(m.outbox) }
 		if i := slices.IndexFunc(s.members, reads); i >= 0 {
 			return s.members[i].rank, time.Duration(s.link.timeout.Load())
 		}
@@ -311,8 +341,11 @@ func (b *Buffer) Close() error {
 		}
 		b.pinned = nil
 	})
+	b.stop()
+	b.answering.Wait()
+	b.Route(nil)
 	if !errors.Is(err, context.DeadlineExceeded) { // otherwise kernels may still run
-		b.outboxes.close()
+		b.outboxes.Load().close()
 		b.device.FreePinned(b.host)
 	}
 	return err

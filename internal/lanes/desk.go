@@ -30,7 +30,7 @@ var mistakes = map[kernels.Problem]string{
 	kernels.Order:      "a step has begun on a lane whose previous step was not complete",
 }
 
-// desk answers the lanes' requests for sessions, and knows which sessions they may use. It makes no CUDA call
+// desk takes the lanes' requests for sessions, and knows which sessions they may use. It makes no CUDA call
 // and never waits for the GPU, so a waiting gate cannot block it.
 type desk struct {
 	rank uint32
@@ -42,13 +42,15 @@ type desk struct {
 	tag      uint64
 	err      error // why a lane is out, or must not go on
 	watchdog watchdog
+
+	masked, lost uint8 // see SetMasked
 }
 
-// Request is a lane's request for a session.
-type Request struct {
-	Lane   int
-	Number uint64
-	Mask   uint8 // the ranks that are set in Step.Active, or all
+// request is a lane's request for a session. Its numbers begin at 1.
+type request struct {
+	lane   int
+	number uint64
+	mask   uint8 // the ranks that are set in Step.Active, or all
 }
 
 // NewPages implements GPU.
@@ -81,31 +83,31 @@ func (d *desk) known(yield func(*Session) bool) {
 	}
 }
 
-// NextRequest waits until a lane asks for a session, or the Buffer is closed. One goroutine must keep calling it
-// and Grant, because it also tells the other ranks of a lane that has gone out.
-func (d *desk) NextRequest() (Request, error) {
-	for ; ; time.Sleep(pollEvery) {
-		if r, err := d.request(); r.Number != 0 || err != nil {
-			return r, err
-		}
-	}
+// poll returns an open request, if there is one. It also tells the other ranks of a lane that has gone out.
+func (d *desk) poll() (r request) {
+	d.locked(func() {
+		d.notice()
+		d.watch()
+		r = d.open()
+	})
+	return r
 }
 
-func (d *desk) request() (Request, error) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if d.pinned == nil {
-		return Request{}, errClosed
-	}
-	d.notice()
-	d.watch()
+// open returns an open request, or the zero value. The caller holds mu.
+func (d *desk) open() request {
 	for lane := range d.pinned.mailboxes {
 		m := &d.pinned.mailboxes[lane]
 		if word := m.Request.Load(); word>>kernels.LaneRanks != m.Granted.Load() {
-			return Request{lane, word >> kernels.LaneRanks, uint8(word)}, nil
+			return request{lane, word >> kernels.LaneRanks, uint8(word)}
 		}
 	}
-	return Request{}, nil
+	return request{}
+}
+
+// isAsked reports whether a gate waits for a session.
+func (d *desk) isAsked() (asked bool) {
+	d.locked(func() { asked = d.open().number != 0 })
+	return asked
 }
 
 // watch makes the next dispatch trap if the program ignores that its buffer has stopped.
@@ -114,11 +116,7 @@ func (d *desk) watch() {
 	if !d.watchdog.observe(boxes[0].Vain.Load()+boxes[1].Vain.Load(), time.Now()) {
 		return
 	}
-	log := slog.Default()
-	for s := range d.known {
-		log = s.link.group.Internal(portKey).Log()
-	}
-	log.Error("the program still replays graphs on a stopped buffer, which gives zeros, so the next replay ends in a CUDA error; "+
+	d.log().Error("the program still replays graphs on a stopped buffer, which gives zeros, so the next replay ends in a CUDA error; "+
 		"read the mask after each pass, and reset the buffer", "for", vainLimit, "why", d.err)
 	for lane := range boxes {
 		boxes[lane].Trap.Store(1)
@@ -134,19 +132,40 @@ func (d *desk) rearm() {
 	}
 }
 
-// Grant answers a request. If s is nil, the lane goes out.
-func (d *desk) Grant(r Request, s *Session) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if d.pinned == nil {
-		return
+// log returns the logger of one of the sessions. The caller holds mu.
+func (d *desk) log() *slog.Logger {
+	for s := range d.known {
+		return s.link.group.Internal(portKey).Log()
 	}
-	page := uint64(0)
-	if s != nil && slices.Contains(d.sessions[:], s) {
-		d.held[r.Lane], page = s, addressOf(&s.Pages[r.Lane])
+	return slog.Default()
+}
+
+// grant answers a request. After an error, the lane goes out.
+func (d *desk) grant(r request, s *Session, err error) {
+	d.locked(func() {
+		page := uint64(0)
+		switch {
+		case err == nil && slices.Contains(d.sessions[:], s):
+			d.held[r.lane], page = s, addressOf(&s.Pages[r.lane])
+			for _, m := range s.members {
+				d.lost &^= 1 << m.rank // the lane reports it from now on
+			}
+			d.pinned.mailboxes[0].Masked.Store(uint64(d.masked | d.lost))
+		case err != nil && d.err == nil:
+			d.err = explained(err)
+			d.log().Warn("the ranks cannot begin a step in kernels, so all are masked", "why", d.err)
+		}
+		d.pinned.mailboxes[r.lane].Page.Store(page)
+		d.pinned.mailboxes[r.lane].Granted.Store(r.number)
+	})
+}
+
+// explained adds advice to the reason why a lane gets no session.
+func explained(err error) error {
+	if errors.Is(err, errors.ErrUnsupported) {
+		return fmt.Errorf("the present ranks cannot run steps in kernels (%v): capture the graphs again, with breaks", err)
 	}
-	d.pinned.mailboxes[r.Lane].Page.Store(page)
-	d.pinned.mailboxes[r.Lane].Granted.Store(r.Number)
+	return err
 }
 
 // Err returns why no step can succeed until Reset, as far as the GPU has come.
@@ -199,8 +218,20 @@ func (d *desk) fail(reason string) {
 }
 
 // SetMasked sets the ranks that Buffer.Mask reports besides those that steps have lacked, also in a replay.
-func (d *desk) SetMasked(ranks uint8) {
-	d.locked(func() { d.pinned.mailboxes[0].Masked.Store(uint64(ranks)) })
+// A lost rank counts until a lane enters a session with it.
+func (d *desk) SetMasked(masked, lost uint8) {
+	d.locked(func() {
+		d.masked, d.lost = masked, lost
+		d.pinned.mailboxes[0].Masked.Store(uint64(masked | lost))
+	})
+}
+
+// isInUse reports whether a lane may be in a session of a link.
+func (d *desk) isInUse(l *Link) (used bool) {
+	d.locked(func() {
+		used = slices.ContainsFunc(d.held[:], func(s *Session) bool { return s != nil && s.link == l })
+	})
+	return used
 }
 
 // locked calls f under the lock, unless the Buffer is closed.

@@ -24,6 +24,7 @@ type Card struct {
 	Tag       uint64 // that of its latest session
 	Rank      uint32
 	Ranks     uint32
+	Grown     bool // PartBytes is larger than the program has asked for
 }
 
 // Encode returns the card's bytes, whose number is fixed.
@@ -66,12 +67,13 @@ type Link struct {
 	gpu     GPU
 	group   *pg.Group // a private one, in which the ranks exchange their cards
 	members uint8
+	handout atomic.Pointer[handout] // see Introduce
 
 	timeout atomic.Int64
 	current atomic.Pointer[Session]
 
 	forming sync.Mutex
-	refusal error // it is final; forming guards it
+	refusal atomic.Pointer[error] // it is final
 }
 
 // NewLink is collective, but a replacement joins the link of the others without waiting. members has the
@@ -81,9 +83,13 @@ func NewLink(ctx context.Context, parent *pg.Group, gpu GPU, members uint8) (*Li
 	if err != nil {
 		return nil, err
 	}
+	return linkOf(g, gpu, members), nil
+}
+
+func linkOf(g *pg.Group, gpu GPU, members uint8) *Link {
 	l := &Link{gpu: gpu, group: g, members: members}
 	l.SetTimeout(0)
-	return l, nil
+	return l
 }
 
 // DrainAtBoundaries makes a Boundary that admits a rank, and Leave, wait for the GPU. Without it, the caller must
@@ -124,6 +130,23 @@ func (l *Link) Agreed() (epoch, ranks uint64) {
 	return 0, 0
 }
 
+// present is Agreed with the ranks by which the kernels know the members. Before the first session it is all.
+func (l *Link) present() uint8 {
+	s := l.current.Load()
+	if s == nil {
+		return l.members
+	}
+	var present uint8
+	_, ranks := s.agreed()
+	for _, m := range s.members {
+		present |= uint8(ranks>>m.groupRank&1) << m.rank
+	}
+	return present
+}
+
+// Refused reports whether the ranks have found that they can have no session.
+func (l *Link) Refused() bool { return l.refusal.Load() != nil }
+
 // Session returns the present session. At first, after a join and after a failure, all active ranks form a new
 // one in this call. They all get Unsupported, or none does.
 func (l *Link) Session(ctx context.Context) (*Session, error) {
@@ -137,19 +160,19 @@ func (l *Link) Session(ctx context.Context) (*Session, error) {
 			return s, nil
 		}
 	}
-	for l.refusal == nil {
+	for !l.Refused() {
 		s, err := l.form(ctx)
 		switch lost := (*pg.RankLost)(nil); {
 		case err == nil:
 			l.current.Store(s)
 			return s, nil
 		case errors.Is(err, errors.ErrUnsupported):
-			l.refusal = err
+			l.refusal.Store(&err)
 		case !errors.As(err, &lost):
 			return nil, err
 		}
 	}
-	return nil, l.refusal
+	return nil, *l.refusal.Load()
 }
 
 const (
@@ -238,17 +261,33 @@ func (l *Link) mapAll(s *Session, cards []Card) error {
 	return nil
 }
 
-// vote returns the objection of the lowest rank that has one, as Unsupported.
+// The first byte of a vote.
+const (
+	agrees = iota
+	refuses
+	postpones
+)
+
+// vote returns the objection of the lowest rank that has one. That is Unsupported, unless it is errLateMapping.
 func (l *Link) vote(ctx context.Context, objection error) error {
-	text := make([]byte, objectionBytes)
+	own := make([]byte, objectionBytes)
 	if objection != nil {
-		copy(text, fmt.Sprintf("on rank %d, %v", l.gpu.Card().Rank, objection))
-	}
-	parts, _, err := l.gather(ctx, text)
-	for _, part := range parts {
-		if part != nil && part[0] != 0 {
-			return Unsupported(bytes.TrimRight(part, "\x00"))
+		own[0] = refuses
+		if errors.Is(objection, errLateMapping) {
+			own[0] = postpones
 		}
+		copy(own[1:], fmt.Sprintf("on rank %d, %v", l.gpu.Card().Rank, objection))
+	}
+	parts, _, err := l.gather(ctx, own)
+	for _, part := range parts {
+		if part == nil || part[0] == agrees {
+			continue
+		}
+		text := string(bytes.TrimRight(part[1:], "\x00"))
+		if part[0] == postpones {
+			return fmt.Errorf("%w: %s", ErrFailed, text)
+		}
+		return Unsupported(text)
 	}
 	return err
 }
@@ -273,6 +312,10 @@ func (l *Link) gather(ctx context.Context, own []byte) (parts [][]byte, epoch ui
 func (l *Link) Close(ctx context.Context) error {
 	if s := l.current.Load(); s != nil {
 		s.stop(pg.ErrClosed)
+	}
+	l.refusal.CompareAndSwap(nil, new(error(errNoRoute)))
+	if c := l.handout.Load(); c != nil {
+		c.close()
 	}
 	_, err := l.group.Internal(portKey).Quit(ctx)
 	return err

@@ -1,35 +1,22 @@
 package lanes
 
 import (
-	"context"
 	"crypto/rand"
-	"errors"
 	"fmt"
-	"net"
-	"os"
 	"sync"
-	"syscall"
-	"time"
 
 	"golang.org/x/sys/unix"
 
-	"github.com/serry-project/serry/device/host"
-	"github.com/serry-project/serry/internal/base/bug"
-	"github.com/serry-project/serry/internal/base/fork"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 )
 
-// handoverTimeout is how long a peer may take to send the descriptor of its memory.
-const handoverTimeout = 2 * time.Second
-
 // outboxes holds this rank's memory, hands it to processes of the same user, and keeps the mappings of theirs.
 // Unlike those of package rma, a mapping outlasts its owner, whose last operations the survivors may still need.
 type outboxes struct {
-	card     Card // without its tag
-	own      *gpu.Memory
-	listener net.Listener
-	serving  sync.WaitGroup
+	card    Card // without its tag
+	own     *gpu.Memory
+	handout *handout
 
 	mu    sync.Mutex
 	peers map[[16]byte]mapping
@@ -40,7 +27,7 @@ type mapping struct {
 	lifeline int // see gpu.Export
 }
 
-func (c Card) socket() string    { return fmt.Sprintf("@serry-lanes-%x", c.ID) }
+func (c Card) name() string      { return fmt.Sprintf("%x", c.ID) }
 func (c Card) laneBytes() uint64 { return kernels.LaneTableBytes + uint64(c.Ranks+1)*c.PartBytes }
 
 func (c Card) resultBytes() uint64 { return Count * uint64(c.Ranks) * c.PartBytes }
@@ -53,69 +40,17 @@ func newOutboxes(d *gpu.Device, c Card) (_ *outboxes, err error) {
 	}
 	export, err := o.own.Export()
 	if err == nil {
-		o.listener, err = (&net.ListenConfig{Control: fork.Control}).Listen(context.Background(), "unix", c.socket())
+		o.handout, err = openHandout(c.name(), func() []byte { return []byte{0} }, export.FD, export.Lifeline)
 	}
 	if err != nil {
 		o.own.Close()
 		return nil, err
 	}
-	o.serving.Go(func() {
-		defer bug.Caught()
-		o.serve(export)
-	})
 	return o, nil
 }
 
-func (o *outboxes) serve(export gpu.Export) {
-	for {
-		conn, err := o.listener.Accept()
-		if errors.Is(err, net.ErrClosed) {
-			return
-		}
-		if err != nil { // the process is out of descriptors
-			time.Sleep(handoverTimeout / 10)
-			continue
-		}
-		if raw, err := ofSameUser(conn); err == nil {
-			_ = raw.Control(func(fd uintptr) { _, _ = host.SendFds(int(fd), []byte{0}, export.FD, export.Lifeline) })
-		}
-		_ = conn.Close()
-	}
-}
-
-func ofSameUser(conn net.Conn) (syscall.RawConn, error) {
-	raw, err := conn.(*net.UnixConn).SyscallConn()
-	if err != nil {
-		return nil, err
-	}
-	uid := -1
-	_ = raw.Control(func(fd uintptr) { _, uid, err = host.PeerCred(int(fd)) })
-	if err == nil && uid != os.Geteuid() {
-		err = errors.New("it runs as another user")
-	}
-	return raw, err
-}
-
-// fetch returns the descriptors that a peer sends, also after an error.
-func fetch(c Card) (fds []int, err error) {
-	conn, err := net.DialTimeout("unix", c.socket(), handoverTimeout)
-	if err != nil {
-		return nil, err
-	}
-	defer conn.Close()
-	_ = conn.SetDeadline(time.Now().Add(handoverTimeout))
-	raw, err := ofSameUser(conn)
-	if err != nil {
-		return nil, err
-	}
-	late := raw.Read(func(fd uintptr) bool {
-		_, fds, err = host.RecvFds(int(fd), make([]byte, 1))
-		return !errors.Is(err, unix.EAGAIN)
-	})
-	if err == nil && len(fds) != 2 {
-		err = fmt.Errorf("it has sent %d descriptors", len(fds))
-	}
-	return fds, errors.Join(late, err)
+func (o *outboxes) addresses(m *gpu.Memory) [Count]uint64 {
+	return [Count]uint64{gpu.Address(m.Bytes), gpu.Address(m.Bytes) + o.card.laneBytes()}
 }
 
 // memory returns a rank's memory. It calls CUDA only the first time.
@@ -143,7 +78,10 @@ func (o *outboxes) memory(c Card) (*gpu.Memory, error) {
 		return nil, fmt.Errorf("%v and %v have no peer atomics, which need NVLink", d, peer)
 	}
 	var m *gpu.Memory
-	fds, err := fetch(c)
+	_, fds, err := fetch(c.name())
+	if err == nil && len(fds) != 2 {
+		err = fmt.Errorf("it has sent %d descriptors", len(fds))
+	}
 	if err == nil {
 		m, err = d.Import(fds[0], len(o.own.Bytes))
 	}
@@ -152,9 +90,7 @@ func (o *outboxes) memory(c Card) (*gpu.Memory, error) {
 	} else {
 		err = fmt.Errorf("the memory of rank %d cannot be mapped: %w", c.Rank, err)
 	}
-	for _, fd := range fds {
-		_ = unix.Close(fd)
-	}
+	closeAll(fds)
 	return m, err
 }
 
@@ -191,8 +127,7 @@ func (o *outboxes) prune(needed map[[16]byte]bool) {
 
 // close frees everything. The GPU must be idle.
 func (o *outboxes) close() {
-	_ = o.listener.Close()
-	o.serving.Wait()
+	o.handout.close()
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	for _, m := range o.peers {

@@ -7,6 +7,7 @@ A test calls environment() and gives the result to its ranks, each of which call
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import functools
 import hashlib
 import os
@@ -61,6 +62,12 @@ def device(i: int) -> torch.device:
 @functools.cache
 def driver(i: int) -> gpu_driver.GPU:
     return gpu_driver.GPU(i)
+
+
+def load_a_kernel() -> None:
+    """Does what a plain pybind11 extension does at its first call: it keeps the GIL and the driver's lock, and waits for the GPU."""
+    library, module = ctypes.PyDLL("libcuda.so.1" if gpu_driver.REAL else gpu_driver.path()), ctypes.c_void_p()
+    assert library.cuModuleLoadData(ctypes.byref(module), b".version 8.0\n.target sm_80\n.address_size 64\n") == 0
 
 
 def delay(stream: torch.Stream) -> None:

@@ -54,9 +54,10 @@ class Engine:
         for inputs, new in zip(self.inputs, values, strict=True):
             load(inputs, new)
         release = gpu_torch.hold(torch.accelerator.current_stream())
-        self.graph.replay()
+        torch.cuda.CUDAGraph.replay(self.graph)
         mask = self.masked()
         release()
+        gpu_torch.load_a_kernel()
         assert mask.tolist() == [rank in (lost if masked is None else masked) for rank in EVERYBODY]
         for got, (x, ids, weights) in zip(self.outputs, values, strict=True):
             for _ in range(LAYERS):

@@ -32,8 +32,16 @@ def a_gpu_for_each_rank(request):
         pytest.skip(f"needs {needed} GPUs with NVLink")
 
 
-def captured(f):
-    graph = torch.cuda.CUDAGraph()
+class Graph(torch.cuda.CUDAGraph):
+    """While a kernel is loaded, no Python runs and no other CUDA call ends. So a gate that needs either would hang."""
+
+    def replay(self):
+        super().replay()
+        gpu_torch.load_a_kernel()
+
+
+def captured(f, kind=Graph):
+    graph = kind()
     with torch.cuda.graph(graph):
         result = f()
     return graph, result
@@ -51,6 +59,7 @@ def observed(buffer, values, limit, experts, again=lambda ids, weights: (ids, we
     stats = torch.ones(experts // buffer.group_size, dtype=torch.int32).to(x.device)
     received, counts, handle, _, _ = buffer.low_latency_dispatch(x, ids, limit, experts, stats, **options)
     assert (type(handle).__name__ == "LaneHandle") == x.is_cuda
+    gpu_torch.load_a_kernel()
     rows, *scales = received if isinstance(received, tuple) else (received,)
     valid = torch.arange(rows.shape[1]) < counts.cpu()[:, None]
     rows = rows.cpu().view(torch.uint8)[valid].view(rows.dtype)
@@ -101,23 +110,26 @@ def test_steps_have_the_bits_of_the_cpu(size, tmp_path):
 class Layer:
     """The low-latency calls of one of the interfaces."""
 
-    def __init__(self, interface, rank, device):
+    def __init__(self, interface, rank, device, group=None, seconds=None):
+        group, us = group or dist.group.WORLD, int(1e6 * seconds) if seconds else -1
         self.rank, self.device, self.gains = rank, device, (torch.arange(LOCAL) + rank * LOCAL + 1.0).to(device)
         self.mask = mask = torch.zeros(RANKS, dtype=torch.int32, device=device)
         if interface == "mooncake":
-            self.buffer = buffer = pytest.importorskip("mooncake.ep").Buffer(dist.group.WORLD, BYTES)
+            self.buffer = buffer = pytest.importorskip("mooncake.ep").Buffer(group, BYTES)
             self.active = active = torch.ones_like(mask)
-            self.dispatch = lambda x, ids: buffer.dispatch(x, ids, active, LIMIT, EXPERTS, -1, False, return_recv_hook=True)
-            self.combine = lambda y, ids, weights, handle: buffer.combine(y, ids, weights, active, -1, handle, return_recv_hook=True)
+            self.dispatch = lambda x, ids: buffer.dispatch(x, ids, active, LIMIT, EXPERTS, us, False, return_recv_hook=True)
+            self.combine = lambda y, ids, weights, handle: buffer.combine(y, ids, weights, active, us, handle, return_recv_hook=True)
             self.query, self.recover = lambda: mask.copy_(1 - active), lambda: (buffer.update_ep_member(), active.fill_(1))
             return
         if interface == "mooncake elastic":
-            buffer = pytest.importorskip("mooncake.ep").Buffer.create_elastic(rank=rank, tcp_store_group=store())
+            create = pytest.importorskip("mooncake.ep").Buffer.create_elastic
+            buffer = create(rank=rank, tcp_store_group=store(), timeout_ms=1000 * (seconds or 30))
             buffer.update_memory_buffers(RANKS, LOCAL, BYTES)
             buffer.connect_ranks(range(RANKS))
             dispatch, combine, query, self.recover = buffer.dispatch, buffer.combine, buffer.query_mask_buffer, buffer.clean_mask_buffer
         else:
-            buffer = pytest.importorskip(interface).Buffer(dist.group.WORLD, 0, BYTES, enable_shrink=True)
+            buffer = pytest.importorskip(interface).Buffer(group, 0, BYTES, enable_shrink=True)
+            buffer.set_timeout(seconds)
             dispatch, combine, query = buffer.low_latency_dispatch, buffer.low_latency_combine, buffer.low_latency_query_mask_buffer
             self.recover = getattr(buffer, "low_latency_clean_mask_buffer", lambda: pytest.raises(serry.ep.StepFailed, buffer.synchronize))
         self.buffer, self.dispatch = buffer, lambda x, ids: dispatch(x, ids, LIMIT, EXPERTS, use_fp8=False, return_recv_hook=True)
@@ -130,6 +142,8 @@ class Layer:
             combined.append(self.combine(experts_of(received, self.gains), ids, weights, handle))
         for *_, hook in combined:
             hook()
+        if not torch.cuda.is_current_stream_capturing():
+            gpu_torch.load_a_kernel()
         self.handle = handle
         self.query()
         return [sums for sums, *_ in combined]
@@ -249,11 +263,11 @@ def test_a_full_graph_through_mistakes_and_a_kill(run, interface):  # noqa: F811
     run(functools.partial(mistakes_and_a_kill, interface=interface), RANKS, dead=[0], env=ON)
 
 
-def replays_without_a_reset(rank, device):
+def replays_without_a_reset(rank, device, repeated):
     layer = Layer("mooncake elastic", rank, device).capture()
     layer.check()
-    if rank == 1:
-        layer.inputs[0][1].fill_(EXPERTS)
+    if rank == 1 or repeated == 0:
+        layer.inputs[0][1].fill_(repeated)
     layer.graph.replay()
     layer.check(lost=range(RANKS))
     began = time.monotonic()
@@ -263,7 +277,7 @@ def replays_without_a_reset(rank, device):
     else:
         with pytest.raises(RuntimeError, match="CUDA"):
             while time.monotonic() < began + 120:
-                layer.graph.replay()
+                torch.cuda.CUDAGraph.replay(layer.graph)
                 torch.cuda.synchronize()
                 time.sleep(0.1)
         assert time.monotonic() > began + 5
@@ -272,8 +286,9 @@ def replays_without_a_reset(rank, device):
         die()
 
 
-def test_a_stopped_buffer_does_not_go_on_giving_zeros(run):  # noqa: F811
-    run(replays_without_a_reset, RANKS, dead=[1, 2], env=ON)
+@pytest.mark.parametrize("repeated", [pytest.param(EXPERTS, id="bad id"), pytest.param(0, id="overflow", marks=pytest.mark.long)])
+def test_a_stopped_buffer_does_not_go_on_giving_zeros(run, repeated):  # noqa: F811
+    run(functools.partial(replays_without_a_reset, repeated=repeated), RANKS, dead=[1, 2], env=ON)
 
 
 def costs(rank, device):
@@ -302,7 +317,7 @@ def costs(rank, device):
     nodes = ctypes.c_size_t()
     driver.call("cuGraphGetNodes", graph.raw_cuda_graph(), 0, ctypes.byref(nodes))
     graph.replay()
-    assert nodes.value == 9 and counted(graph.replay) == counted(captured(x.neg)[0].replay)
+    assert nodes.value == 9 and counted(graph.replay) == counted(captured(x.neg, torch.cuda.CUDAGraph)[0].replay)
 
     sent, before = [layer.dispatch(x, ids) for _ in range(2)], driver.counts()["launches"]
     with pytest.raises(RuntimeError, match="at most two steps"):
@@ -381,7 +396,7 @@ def rejoins(rank, device):
 
 
 def test_a_rejoin_needs_no_new_capture(tmp_path):
-    arguments, env = (rejoins, RANKS, str(tmp_path), False), gpu_torch.environment() | {"SERRY_EP_KERNELS": "on"}
+    arguments, env = (rejoins, RANKS, str(tmp_path), False), gpu_torch.environment() | ON
     with ranks.Ranks(member, RANKS, *arguments, group=False, env=env | {"SERRY_ON_FAILURE": "continue"}) as world:
         world.until(lambda: not world.processes[1].is_alive(), dead=[1])
         world.add(member, 1, *arguments, SERRY_REJOIN="1")

@@ -69,6 +69,11 @@ func (c *Card) Asking(rank int) {
 // Held shows that a caller has been waiting at a Boundary since the given time. Boundary 0 clears it.
 func (c *Card) Held(boundary uint64, since time.Duration) { c.show.Held(boundary, since) }
 
+// Blocked reports whether the card of a member of this host shows that it is in a Boundary, or waits for a rank.
+func (c *Card) Blocked(member [16]byte, rank int) bool {
+	return c.On() && probe.Blocked(c.world, member, rank)
+}
+
 // Waited counts a wait between two times on the mesh's clock, during which the given ranks were missing.
 func (c *Card) Waited(from, to time.Duration, missing *fault.Set) {
 	if c.On() {

@@ -183,6 +183,7 @@ class Elastic(Group):
         if absent := wanted & ~there & self.active:
             self.notice(absent)
         self._let_in = wanted if there == wanted else 0
+        self.tell_watchers()
         if there == wanted:
             self._in_vain = 0
         elif come and time.monotonic() - begin > STOOD:

@@ -17,11 +17,15 @@ from typing import Any
 
 from serry.ep import _lanes, _world
 from serry.ep._readmission import Readmission
+from torch.distributed import DistBackendError
 
 from ._ep_session import MasksDiffer, Policy, Session, explained, world_of_one
 from ._group import Group, ranks
 
 _pools: weakref.WeakKeyDictionary[Any, dict[Policy, Pool]] = weakref.WeakKeyDictionary()
+
+#: How long update_ep_member waits for a late rank, if the steps in kernels have no timeout of their own.
+_READMISSION_SECONDS = 100.0
 
 
 class Pool:
@@ -34,9 +38,9 @@ class Pool:
         self.connections = 0
         """How many constructor and update_ep_member calls there have been."""
         self.lanes: _lanes.Lanes | None = None
-        """For steps in kernels. All buffers share them, and they use the sessions of lane 0."""
-        self.mirrored = False
-        """The mask of those steps is the group's own."""
+        """For steps in kernels. All buffers share them."""
+        self._mirrored = False  # the mask of those steps is the group's own
+        self._step_timeout: float | None = None  # that of the last one
         self._group: Callable[[], Any] = lambda: None
         self._own_world = self._broken = False
         self._stops: Callable[[], bool] = lambda: False  # Mooncake's own groups continue after a loss
@@ -58,40 +62,44 @@ class Pool:
     def offer_lanes(self, group: Any, size: int) -> None:
         """Makes the lanes for the group's first buffer, if the variable asks for them."""
         if not self.connections and self.lanes is None:
-            self._group, self.lanes = weakref.ref(group), _lanes.offer(self.rank, int(group.size()), size, self._choose_link)
+            self._group, self.lanes = weakref.ref(group), _lanes.offer(self.rank, int(group.size()), size, self)
+            self._route_lanes()
             if self.lanes is not None and isinstance(group, Group):
-                group.opts.store.set(f"serry/ep/card/{self.rank}", self.lanes.card())
+                group.watchers.add(self)
 
-    def _map_ahead(self, group: Any) -> None:
-        """Maps the ranks that have a buffer already, because their session will form while a gate is waiting."""
-        if self.lanes is None or not isinstance(group, Group) or self.session(0).link is None:
-            return
-        for key in (f"serry/ep/card/{rank}" for rank in ranks(self.world.info()["active"])):
-            with contextlib.suppress(RuntimeError):  # the card may be a predecessor's; the session tries again
-                if group.opts.store.check([key]):
-                    self.lanes.map(group.opts.store.get(key))
+    def _route_lanes(self) -> None:
+        """Lets a newcomer run steps alone. In a world, the lanes fail until its session has linked them."""
+        if self.lanes is not None and self.world is None:
+            self.lanes.meet_in_store()
+        elif self.lanes is not None:
+            self.lanes.route(None)
+
+    def note_step(self, mirrored: bool, timeout: float | None) -> None:
+        """Takes note of the arguments of a step in kernels."""
+        self._step_timeout = timeout
+        if mirrored != self._mirrored:
+            self._mirrored = mirrored
+            self.members_changed()
+
+    def members_changed(self) -> None:
+        """Tells the lanes which losses all ranks know of. They choose their session as for_mask does."""
+        if self.lanes is not None and (0, 0) in self._sessions:
+            group = self._group()
+            with contextlib.suppress(DistBackendError):  # the world has ended, which the next step reports
+                self.lanes.know(*self._newest(group), group.gone() if self._mirrored else 0)
+
+    def _newest(self, group: Any) -> tuple[int, int]:
+        """Returns the epoch and the ranks of the newest step, collective or join."""
+        newest = self.session(0).buffer._agreed_ranks()
+        return max(newest, group.agreed) if isinstance(group, Group) else newest
 
     def reset_lanes(self) -> None:
         if self.lanes is not None:
             self.lanes.reset()
 
-    def exclusive(self) -> Any:
-        """Returns a context in which no lane is given a session."""
-        return contextlib.nullcontext() if self.lanes is None else self.lanes.lock
-
     def linked_lanes(self) -> _lanes.Lanes | None:
         """Returns the lanes if all ranks use theirs."""
-        with self.exclusive():
-            return self.lanes if self.lanes and (self.world is None or self.session(0).link) else None
-
-    def _choose_link(self, unmasked: int) -> _lanes.Link | None:
-        group = self._group()
-        if self.mirrored:
-            unmasked |= group.gone()
-        self.readmit(unmasked, None)
-        if self.world is None or not unmasked >> self.rank & 1:
-            return self.session(0, 1 << self.rank).link
-        return self.for_mask(group, 0, self.world.ranks, unmasked).link
+        return self.lanes if self.lanes and (self.world is None or self.session(0).link) else None
 
     def _forget_world(self) -> None:
         self.world, self._own_world, self._sessions, self._readmission = None, False, {}, Readmission()
@@ -102,23 +110,32 @@ class Pool:
             if self.world is None:
                 self.world, self._own_world = _world.backend_of(group)
                 self._stops = _world.stopping(group)
+                self._route_lanes()
         elif (world := group.backend if group.joined else None) is not self.world:
             self.reset_lanes()
             self.world, self._sessions = world, {}
+            self._route_lanes()
         return self.world
 
     def connect(self, group: Any) -> int:
-        """Counts a constructor or update_ep_member call, and returns its number. It waits only the first time on a founding rank."""
+        """Counts a constructor or update_ep_member call, and returns its number.
+
+        It waits only the first time on a founding rank. With lanes, it also waits for ranks that have joined or return.
+        """
         self.reset_lanes()
         if self.follow(group) is not None:
             self.session(0).grow()
-            self._map_ahead(group)
-            if self.lanes is not None and self.session(0).link is None and not self.lanes.captured:
+            if self.lanes is not None and (link := self.session(0).link) is not None:
+                self.lanes.map_members(link)
+            elif self.lanes is not None and not self.lanes.captured:
                 self.lanes.close()
                 self.lanes = None
         if self._own_world:
             whole = [session for session in self._sessions.values() if len(session.members) == self.world.ranks]
             self._readmission.request(self.world, lambda: max(session.buffer._agreed_ranks() for session in whole))
+            if self.lanes is not None:  # a replay runs no Python
+                self.readmit((1 << self.world.ranks) - 1, self._step_timeout or _READMISSION_SECONDS)
+        self.members_changed()
         self.connections += 1
         return self.connections
 
@@ -146,9 +163,7 @@ class Pool:
         everybody = (1 << size) - 1
         members = unmasked & everybody
         if members != everybody:
-            newest = self.session(0).buffer._agreed_ranks()
-            _, present = max(newest, group.agreed) if isinstance(group, Group) else newest
-            members |= everybody & ~present
+            members |= everybody & ~self._newest(group)[1]
             # Only the members of a smaller session know of the losses in its steps.
             wider = [m for (n, m), s in self._sessions.items() if n == lane and m & members == members and m == members | s.missing()]
             members = max(wider, default=members)
@@ -163,9 +178,9 @@ class Pool:
             try:
                 with explained(self.rank, ranks(members)):
                     backend = self.world if key == (0, 0) else self._subgroup(lane, members)  # only the world itself can grow
-                    lanes = self.lanes if lane == 0 else None
-                    self._sessions[key] = Session(backend, ranks(members), self._policy, lanes, self._own_world)
+                    self._sessions[key] = Session(backend, ranks(members), self._policy, self.lanes if key == (0, 0) else None)
                     self._sessions[key].buffer._channel.stops = self._stops
+                    self.members_changed()
             except MasksDiffer:
                 self._broken = True
                 raise

@@ -41,19 +41,16 @@ class Handle(PaddedHandle):
 
 
 class Steps(serry.ep.Buffer):
-    """The buffer of a session. It only links the lanes, which all sessions of a Mooncake buffer share."""
+    """The buffer of a session. That of all ranks links the lanes of its pool, which then find their ranks by the mask."""
 
-    _lends = False
+    _lends, _routes_by_mask = False, True
 
-    def __init__(self, backend: Any, policy: Policy, members: list[int], lanes: Lanes | None, own_world: bool) -> None:
-        self._members, self._borrowed, self._own_world = members, lanes, own_world
+    def __init__(self, backend: Any, policy: Policy, lanes: Lanes | None) -> None:
+        self._borrowed = lanes
         super().__init__(backend, on_failure=policy)
 
     def _offer_lanes(self) -> Lanes | None:
         return self._borrowed
-
-    def _new_link(self, lanes: Lanes | None) -> Link:
-        return Link(lanes, self._channel.backend, sum(1 << rank for rank in self._members) & 255, drains=not self._own_world)
 
 
 @dataclass(frozen=True)
@@ -80,19 +77,16 @@ class Sizes:
         return request, request.shape(self.experts, False), functools.partial(replay, self.ranks, request.local)
 
 
-def size_hint(num_max_dispatch_tokens_per_rank: int, hidden: int, num_ranks: int, num_experts: int) -> int:
-    """Returns the bytes that Mooncake needs for these steps. serry allocates them only for steps in kernels."""
-    return 16 * num_experts + 4 * num_experts * num_max_dispatch_tokens_per_rank * (32 + 2 * hidden)
+#: Mooncake's own hint is four times as large at DeepSeek's shape. serry allocates the size only for steps in kernels.
+size_hint = serry.ep.Buffer.get_low_latency_rdma_size_hint
 
 
 class Session:
     """The buffer of a set of ranks."""
 
-    def __init__(
-        self, backend: Any, members: list[int], policy: Policy = "drop", lanes: Lanes | None = None, own_world: bool = True
-    ) -> None:
+    def __init__(self, backend: Any, members: list[int], policy: Policy = "drop", lanes: Lanes | None = None) -> None:
         self.backend, self.members = backend, members
-        self.buffer = Steps(backend, policy, members, lanes, own_world)
+        self.buffer = Steps(backend, policy, lanes)
         self.broken = False
         """A step has ended with MasksDiffer."""
         self._layout: tuple[Any, int, _abi.Renumbering | None] = None, 0, None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import time
 from collections.abc import Callable, Iterable
 from datetime import timedelta
@@ -16,9 +17,13 @@ from serry.ep._padded import Hook
 from serry.errors import ranks_of
 
 from ._ep_session import Handle, Session, Sizes, checked_handle, combine_buffer, size_hint, world_of_one
+from ._group import bits
 
 _MAX_RANKS = 1024
 _NO_CARD = b"none"
+
+#: How long a rank that has grown waits for a new peer to grow too.
+_GROWTH_SECONDS = 10
 
 
 def _until(condition: Callable[[], bool], seconds: float) -> bool:
@@ -33,6 +38,8 @@ class StoreBuffer:
 
     The first dispatch or barrier of a set of ranks connects them through the store. A rank that is lost, or later than timeout_ms, is
     masked on all others in the same step. The late rank gets serry.Evicted, and connects again when they unmask it.
+
+    Steps in kernels meet in worlds of their own, which the library makes without Python. A loss on either path masks the rank on both.
     """
 
     get_low_latency_buffer_size_hint = get_rdma_size_hint = staticmethod(size_hint)
@@ -59,6 +66,7 @@ class StoreBuffer:
         self._replaying: Session | None = None  # the session of the last replay
         self._lanes: _lanes.Lanes | None = None
         self._unmapped: set[int] = set()  # the connected ranks with which no step can run in kernels
+        self._without_lanes: set[int] = set()  # those of them that will not come to a meeting of the lanes
 
     def update_memory_buffers(self, num_ranks: int, num_experts_per_rank: int, num_rdma_bytes: int = 0) -> None:
         """Sets how many ranks there can ever be, and how many experts each has. Only steps in kernels allocate num_rdma_bytes."""
@@ -67,46 +75,77 @@ class StoreBuffer:
         self.group_size = _checks.number("num_ranks", num_ranks, max(self._connected) + 1, _MAX_RANKS)
         self.num_experts_per_rank = _checks.number("num_experts_per_rank", num_experts_per_rank, 1, _checks.MAX_EXPERTS // num_ranks)
         if self._lanes is None:
-            self._lanes = _lanes.offer(self.rank, self.group_size, int(num_rdma_bytes or 0), self._choose_link)
+            self._lanes = _lanes.offer(self.rank, self.group_size, int(num_rdma_bytes or 0), self)
+            self._without_lanes = self._connected - {self.rank}  # they were told that this rank has none
+            if self._lanes is not None:
+                self._lanes.meet_in_store()
         self._publish_mask()
-
-    def _choose_link(self, mask: int) -> _lanes.Link | None:
-        return self._session().link
 
     def _publish_mask(self) -> None:
         if self._lanes is not None:
-            self._lanes.set_masked(~sum(1 << rank for rank in self._connected - self._masked))
+            active = self._connected - self._masked
+            self._lanes.set_masked(~bits(active))
+            invited = 0 if active & self._without_lanes else bits(active)
+            self._lanes.invite(invited, self._store, self._timeout, self._metadata_timeout)
 
     def _before_new_mask(self) -> None:
         """Waits for the steps in kernels, and masks the ranks that they have lost. The next one asks for its session."""
         if self._lanes is not None:
             self._lanes.reset()
-            for session in self._sessions:
-                self._record(session, list(ranks_of(session.missing())))
+            self._masked |= set(ranks_of(self._lanes.missing())) & self._connected
+            self._lanes.retire(0)
 
-    def _map(self, lanes: _lanes.Lanes, peer: int, card: bytes) -> None:
-        """Maps a peer's memory now, because the session may form while a gate is waiting."""
-        try:
-            if card == _NO_CARD:
-                raise _lanes.Unsupported(f"rank {peer} has the variable off, or has warned that it cannot use it")
-            lanes.map(card)
-        except dist.DistBackendError as error:
-            _lanes.warn(error)
-            self._unmapped.add(peer)
+    def _follow_lanes(self) -> None:
+        """Masks the ranks that steps in kernels have lost, before a step on the host's path."""
+        if self._lanes is not None and not (self._connected - self._masked) & self._without_lanes:
+            self._lanes.drain()
+            self._lanes.check()
+            self._masked |= set(ranks_of(self._lanes.missing())) & self._connected
+            self._publish_mask()
+
+    def _mask_lost(self, lost: set[int]) -> None:
+        """Masks ranks that the host's path has lost. The lanes must not wait for them again."""
+        if lost - self._masked and self._lanes is not None:
+            self._follow_lanes()
+            self._before_new_mask()
+            self._lanes.retire(bits(lost))
+        self._masked |= lost
+        self._publish_mask()
+
+    def _map(self, lanes: _lanes.Lanes, store: dist.Store, peers: set[int]) -> None:
+        """Maps the peers' memory now, because their session may form while a gate is waiting."""
+        cards = {peer: store.get(f"card/{peer}") for peer in sorted(peers)}
+        self._without_lanes |= {peer for peer, card in cards.items() if card == _NO_CARD}
+        if grown := sum(lanes.grow_like(card) for card in cards.values() if card != _NO_CARD):
+            store.set(f"card/{self.rank}", lanes.card())
+        errors: dict[int, object] = {}
+
+        def mapped(peer: int) -> bool:
+            try:
+                lanes.map(store.get(f"card/{peer}"))
+            except dist.DistBackendError as error:
+                errors[peer] = error
+                return False
+            return True
+
+        for peer in cards:
+            if peer in self._without_lanes or not _until(functools.partial(mapped, peer), _GROWTH_SECONDS if grown else 0):
+                _lanes.warn(errors.get(peer, f"rank {peer} has the variable off, or has warned that it cannot use it"))
+                self._unmapped.add(peer)
 
     def _linked_lanes(self, x: Any) -> _lanes.Lanes | None:
         """Returns the lanes if the active ranks use theirs. A capture waits for no rank, so it forms no session."""
         if self._lanes is None:
             return None
         self._lanes.check()
-        with self._lanes.lock:
-            session = self._known_session() if _graphs.capturing(x) else self._session()
-        linked = not self._unmapped - self._masked if session is None else session.link is not None
-        return self._lanes if linked else None
+        if _graphs.capturing(x):
+            return None if self._unmapped - self._masked else self._lanes
+        return self._lanes if not self._without_lanes - self._masked and self._lanes.form() else None
 
     def set_tcp_store_group(self, tcp_store_group: dist.Store | None) -> None:
         """Sets the store in which ranks meet from now on. None keeps the last one, which the next dispatch may need."""
         self._store = self._store if tcp_store_group is None else tcp_store_group
+        self._publish_mask()
 
     def _peers(self, name: str, ranks: Iterable[int]) -> set[int]:
         if not self.group_size:
@@ -139,8 +178,8 @@ class StoreBuffer:
         for peer in sorted(peers):
             if (theirs := store.get(f"sizes/{peer}").decode()) != mine:
                 raise ValueError(f"mooncake.ep: rank {peer} has {theirs}, but rank {self.rank} has {mine}")
-            if self._lanes is not None:
-                self._map(self._lanes, peer, store.get(f"card/{peer}"))
+        if self._lanes is not None:
+            self._map(self._lanes, store, peers)
         if activate:
             self._before_new_mask()
         self._masked = self._masked - peers if activate else self._masked | peers
@@ -154,6 +193,9 @@ class StoreBuffer:
         self._connected -= peers
         self._masked -= peers
         self._unmapped -= peers
+        self._without_lanes -= peers
+        if self._lanes is not None:
+            self._lanes.retire(bits(peers))
         self._publish_mask()
         for session in [session for session, members in self._sessions.items() if members & peers]:
             self._leave(session)
@@ -196,36 +238,37 @@ class StoreBuffer:
     def _forget_evictions(self) -> None:
         """Drops the sessions that have gone on without this rank. A caller that resets its mask needs no further error."""
         for session in [session for session in self._sessions if _world.is_over(session.backend)]:
-            self._leave(session)
+            self._leave_evicted(session)
+
+    def _leave_evicted(self, session: Session) -> None:
+        if self._lanes is not None:  # the others have retired their worlds with this rank
+            self._lanes.retire(bits(self._sessions[session] - {self.rank}))
+        self._leave(session)
 
     def _known_session(self) -> Session | None:
         wanted = self._connected - self._masked
         return next((session for session, members in self._sessions.items() if members == wanted), None)
 
     def _session(self) -> Session:
-        with contextlib.nullcontext() if self._lanes is None else self._lanes.lock:
-            return self._find_or_meet()
-
-    def _find_or_meet(self) -> Session:
         self._peers("", ())
+        self._follow_lanes()
         wanted, session = self._connected - self._masked, self._known_session()
         if session is None:
             session = self._meet(sorted(wanted))
             session.buffer.set_timeout(self._timeout)
             self._sessions[session] = set(session.members)
-            self._masked |= wanted.difference(session.members)
-            self._publish_mask()
+            self._mask_lost(wanted.difference(session.members))
         try:
             session.backend.resume()  # raises if this rank was evicted
         except dist.DistBackendError:
-            self._leave(session)
+            self._leave_evicted(session)
             raise
         return session
 
     def _meet(self, wanted: list[int]) -> Session:
         """Makes a world of those ranks that arrive in time. The first to stop waiting decides who they are."""
         if wanted == [self.rank]:
-            return Session(world_of_one(), wanted, lanes=self._lanes)
+            return Session(world_of_one(), wanted)
         store, name, count = self._meeting_place(), f"{sum(1 << rank for rank in wanted):x}", 0
         while store.check([f"{name}/{count}/members"]):
             count += 1
@@ -237,13 +280,12 @@ class StoreBuffer:
         if self.rank not in members:
             raise TimeoutError(f"mooncake.ep: rank {self.rank} came too late: ranks {members} have masked it after timeout_ms")
         timeout = timedelta(seconds=self._metadata_timeout)
-        return Session(_world.join(store, name, members.index(self.rank), len(members), timeout), members, lanes=self._lanes)
+        return Session(_world.join(store, name, members.index(self.rank), len(members), timeout), members)
 
     def _record(self, session: Session, lost: list[int]) -> None:
-        if lost and session in self._sessions:
-            self._masked |= self._sessions[session].intersection(lost)
-            self._sessions[session].difference_update(lost)
-            self._publish_mask()
+        if session in self._sessions and (newly_lost := self._sessions[session].intersection(lost)):
+            self._sessions[session] -= newly_lost
+            self._mask_lost(newly_lost)
 
     def barrier(self) -> None:
         """Waits for the active ranks, and masks those that do not come."""
@@ -298,6 +340,7 @@ class StoreBuffer:
         return experts // local
 
     def _replay_dispatch(self, ranks: int, local: int, dispatch: _replay.Dispatch) -> None:
+        self._follow_lanes()
         session = self._replaying
         if session not in self._sessions or self._sessions[session] != self._connected - self._masked:
             session = self._replaying = self._session()

@@ -1,5 +1,6 @@
 """A process group as Mooncake's programs see it, over a group of serry's in its mode "continue"."""
 
+import weakref
 from datetime import timedelta
 
 import serry
@@ -127,6 +128,7 @@ class Group(dist.ProcessGroup):
         self.extension, self.manual = options._extension, not options._auto_deactivate
         self.active = self.epoch = 0
         self.agreed = 0, 0  # the epoch of the newest collective that was waited for, and the ranks that took part
+        self.watchers = weakref.WeakSet()  # their members_changed follows each change of agreed and of gone()
         self.departed = 0  # ranks known to be gone, which the result of an older collective must not bring back
         self.unreported = 0  # those of them that were lost, and that no collective has reported yet
         self.unsynced = False  # somebody was lost, and sync_after_failure has not been called since
@@ -146,11 +148,18 @@ class Group(dist.ProcessGroup):
         if active != self.active:
             self.active = active
             self.mirror[:self.capacity].copy_(self.tensor(active))
+        self.tell_watchers()
+
+    def tell_watchers(self):
+        for watcher in list(self.watchers):
+            watcher.members_changed()
 
     def learn(self, work) -> int:
         """Takes over what an operation says of its group, and returns who took part."""
         took_part = work.active
-        self.agreed = max(self.agreed, (work.epoch, took_part))
+        if (work.epoch, took_part) > self.agreed:
+            self.agreed = work.epoch, took_part
+            self.tell_watchers()
         if work.epoch > self.epoch:
             self.view(work.epoch, took_part)
         return took_part

@@ -58,17 +58,16 @@ class Buffer:
         if unmasked is not None:
             self._unmasked = unmasked
         lane = self._pool.connections - self._connection
-        with self._pool.exclusive():
-            if self._world is None or not self._unmasked >> self.rank & 1:
-                self._last = self._pool.session(lane, 1 << self.rank)
-            else:
-                self._last = self._pool.for_mask(self.group, lane, self.group_size, self._unmasked)
+        if self._world is None or not self._unmasked >> self.rank & 1:
+            self._last = self._pool.session(lane, 1 << self.rank)
+        else:
+            self._last = self._pool.for_mask(self.group, lane, self.group_size, self._unmasked)
         return self._last
 
     def _watch(self, active_ranks: Any, timeout_us: Any) -> _lane_steps.Watch:
         """Checks the mask and the timeout of a step in kernels."""
         mask, has_mirror = self._mask(active_ranks), isinstance(self.group, Group)
-        self._pool.mirrored = has_mirror and mask is self.group.mirror
+        self._pool.note_step(has_mirror and mask is self.group.mirror, _seconds(timeout_us))
         return _lane_steps.Watch(None if active_ranks is None and not has_mirror else mask, _seconds(timeout_us))
 
     def _mask(self, active_ranks: Any) -> torch.Tensor:
@@ -135,7 +134,7 @@ class Buffer:
             except ValueError as error:
                 return self._session().refuse(error, return_recv_hook, options.use_fp8)
             session, ids = self._session_for(mask, timeout, topk_idx)
-            return session.dispatch(x, topk_idx, sizes(), options, return_recv_hook, functools.partial(_record, active_ranks), 5, ids)
+            return session.dispatch(x, topk_idx, sizes(), options, return_recv_hook, functools.partial(_record, self._pool, active_ranks), 5, ids)
 
         if self._pool.lanes is not None and self._pool.follow(self.group) is not self._world:
             self._start_over()
@@ -147,8 +146,7 @@ class Buffer:
         gone = self.group.gone() if isinstance(self.group, Group) and mask is self.group.mirror else 0
         mask, ids = self._fetch(mask, topk_idx)
         unmasked = gone | bits(rank for rank, active in enumerate(mask.tolist()) if active)
-        with self._pool.exclusive():
-            self._pool.readmit(unmasked, timeout)
+        self._pool.readmit(unmasked, timeout)
         session = self._session(unmasked)
         session.buffer.set_timeout(timeout)
         return session, ids
@@ -159,7 +157,7 @@ class Buffer:
         session, _ = self._session_for(self._mask(active_ranks), timeout, None)
         if self.group_size != ranks:
             session.buffer._channel.refuse(f"the CUDA graph is for {ranks} ranks, but the group has {self.group_size}: capture it again")
-        session.replay_dispatch(dispatch, ranks, local, functools.partial(_record, active_ranks))
+        session.replay_dispatch(dispatch, ranks, local, functools.partial(_record, self._pool, active_ranks))
 
     def combine(
         self,
@@ -175,7 +173,7 @@ class Buffer:
         out: torch.Tensor | None = None,
     ) -> tuple[torch.Tensor, EventOverlap, Hook | None]:
         """Sums the experts' rows at each token's source, and returns (combined_x, event, hook). Lost ranks become 0 in active_ranks."""
-        record = functools.partial(_record, active_ranks)
+        record = functools.partial(_record, self._pool, active_ranks)
 
         def replay(combine: _replay.Combine) -> None:
             combine.dispatch.owner.buffer.set_timeout(_seconds(timeout_us))
@@ -193,7 +191,9 @@ class Buffer:
         return _low_latency.combine(results, self._pool.lanes, eagerly, replay, lambda: self._watch(active_ranks, timeout_us))
 
 
-def _record(active_ranks: torch.Tensor | None, _: Session, lost: list[int]) -> None:
+def _record(pool: Pool, active_ranks: torch.Tensor | None, _: Session, lost: list[int]) -> None:
+    if lost:
+        pool.members_changed()
     if active_ranks is not None:
         for rank in lost:  # a list as the index would be copied to the GPU, which waits for it
             active_ranks[rank : rank + 1].zero_()

@@ -9,11 +9,15 @@ import os
 import sys
 import threading
 import traceback
+import weakref
 from types import FrameType
 from typing import Any
 
 #: Seconds that an exiting process waits for the other ranks to receive what they need from it.
 _LEAVE_TIMEOUT = 5.0
+
+#: Objects with worlds that the adapter does not know. Their method leave is called at an orderly end.
+leavers: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def install(native: Any) -> None:
@@ -26,6 +30,9 @@ def install(native: Any) -> None:
             return
         if failure := _failure(bootstrap):
             native.abort_all(failure)
+        else:
+            for leaver in list(leavers):
+                leaver.leave()
         native.leave_all(_LEAVE_TIMEOUT)
 
     def end_child() -> None:

@@ -9,7 +9,6 @@ import (
 	"math"
 	"math/rand/v2"
 
-	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/base/dtype"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
@@ -130,13 +129,7 @@ func newParticipant(ctx context.Context, w *pg.World, resultBytes uint64) (*part
 		return nil, errors.Join(err, p.buffer.Close())
 	}
 	p.link.DrainAtBoundaries()
-	go func() {
-		defer bug.Caught()
-		for r, err := p.buffer.NextRequest(); err == nil; r, err = p.buffer.NextRequest() {
-			s, _ := p.link.Session(ctx) // without one the lane goes out, which its steps show
-			p.buffer.Grant(r, s)
-		}
-	}()
+	p.buffer.Route(p.link)
 	return p, nil
 }
 

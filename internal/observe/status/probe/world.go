@@ -96,9 +96,7 @@ func localView(living []*seen) *view {
 // Answer implements mesh.Config.Status. It reports on this process, and on all members whose segments it maps. A process that hangs or is
 // stopped therefore need not answer itself.
 func Answer(world [16]byte) []byte {
-	ss, _ := process(os.Getpid())
-	defer closeAll(ss)
-	b, err := json.Marshal(localView(slices.DeleteFunc(slices.Clone(ss), func(s *seen) bool { return s.World != world })))
+	b, err := json.Marshal(ownView(world))
 	if err != nil {
 		return nil
 	}
@@ -360,4 +358,19 @@ func Listens(addr string) (from []Source, err error) {
 		return nil, fmt.Errorf("no process on this host knows a rank at %s: run serry status on that host, or give an invitation (World.Invite), which holds the world's key", addr)
 	}
 	return []Source{{World: all[0].World, Key: all[0].Key}}, nil
+}
+
+// Blocked reports whether a member whose segments this process maps is in a Boundary, or waits for the given rank.
+func Blocked(world, member [16]byte, rank int) bool {
+	r := ownView(world).Ranks[member]
+	needsRank := func(w status.Wait) bool { return len(w.For) == 0 || slices.Contains(w.For, rank) }
+	waits := func(g status.Group) bool { return slices.ContainsFunc(g.Waits, needsRank) }
+	return r.Boundary != 0 || slices.ContainsFunc(r.Groups, waits)
+}
+
+// ownView is localView for this process.
+func ownView(world [16]byte) *view {
+	ss, _ := process(os.Getpid())
+	defer closeAll(ss)
+	return localView(slices.DeleteFunc(slices.Clone(ss), func(s *seen) bool { return s.World != world }))
 }

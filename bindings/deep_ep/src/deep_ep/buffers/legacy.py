@@ -192,19 +192,21 @@ class Buffer(serry.ep.Buffer):
         """Unmasks all ranks that have not died. One that was evicted for being late returns in the next dispatch.
 
         That needs a process group of another backend than serry, from which the rank would be evicted too.
+        With steps in kernels it returns in this call, because a replay runs no Python.
         """
         if self._lanes is not None:
             self._lanes.reset()
         self._masked = set()
         if self._channel.own_world and self._channel.derive is None:
             self._readmission.request(self._channel.backend, self._agreed_ranks)
+        if self._lanes is not None:
+            self._readmit()
         self._mask_lanes()
 
     def _readmit(self) -> None:
         """Brings back the late ranks that low_latency_clean_mask_buffer has unmasked."""
-        with self._exclusive():
-            if self._readmission.due:
-                self._admit(self._readmission)
+        if self._readmission.due:
+            self._admit(self._readmission)
 
     def _admit(self, readmission: Readmission) -> None:
         timeout = timedelta(seconds=self._channel.timeout / 1e9 or _TIMEOUT)
@@ -221,6 +223,7 @@ class Buffer(serry.ep.Buffer):
             mask_status.copy_(mask, non_blocking=True)
 
     def _masked_ranks(self) -> int:
+        """Returns the mask as far as the host knows it, as bits."""
         _, present = self._agreed_ranks()
         returning = range(self.group_size) if self._readmission.evicted else self._readmission.late
         masked = [rank in self._masked or not (present >> rank & 1 or rank in returning) for rank in range(self.group_size)]

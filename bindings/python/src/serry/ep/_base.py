@@ -115,13 +115,11 @@ class BufferBase(KernelSettings, LaneSetup):
         """Takes the buffer over from this rank's evicted self. rejoin returns a new backend for the old one."""
         old, settings = self._channel, self._channel.settings
         channel = Channel(rejoin(old.backend), old.own_world, old.lends, old.stops, old.gpu_bytes)
-        if self._lanes is None:
-            old.drop()
-        else:
-            self._lanes.retired.append(old)
+        lanes = None if old.link is None else self._lanes
+        old.drop()
         self._channel = channel
         channel.configure(settings._replace(placement=None, replicas=self._first_replicas))
-        self._inherit(None if old.link is None else self._lanes, explicit_experts=False)
+        self._inherit(lanes, explicit_experts=False)
         channel.set_timeout(old.timeout)
         self._bequeath()
 

@@ -125,5 +125,6 @@ class KernelSettings:
 
     @staticmethod
     def get_low_latency_rdma_size_hint(num_max_dispatch_tokens_per_rank: int, hidden: int, num_ranks: int, num_experts: int) -> int:
-        """Returns the bytes of a step's received rows and results in bfloat16, with their padding."""
-        return 4 * num_experts * num_max_dispatch_tokens_per_rank * hidden
+        """Returns the bytes that two steps in flight need for their results in bfloat16, with a top-k of up to 16."""
+        local_experts = -(-num_experts // max(num_ranks, 1))
+        return 4 * num_ranks * num_max_dispatch_tokens_per_rank * hidden * min(local_experts, 16)

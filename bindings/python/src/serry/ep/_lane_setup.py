@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Set
 from typing import Any
 
 import torch
@@ -28,6 +29,10 @@ class LaneSetup:
     """The buffer's own lanes, on which its low-latency steps run."""
     _lane_bytes = 0
     """The size of the lanes with which all ranks have a link, or 0."""
+    _routes_by_mask = False
+    """The active_ranks of each dispatch select its ranks."""
+    _masked: Set[int] = frozenset()
+    """The ranks that the program has masked."""
 
     def _against_lanes(self) -> str | None:
         settings = self._channel.settings
@@ -42,14 +47,16 @@ class LaneSetup:
     def _offer_lanes(self) -> Lanes | None:
         """Returns the lanes that this rank would like to link with the others'."""
         if (why := self._against_lanes()) is None:
-            self._lanes = _lanes.offer(self.rank, self.group_size, int(self.num_rdma_bytes or 0), self._choose_link, self._only_on)
+            self._lanes = _lanes.offer(self.rank, self.group_size, int(self.num_rdma_bytes or 0), self, self._only_on)
         elif _lanes.wanted():
             _lanes.warn(why)
         return self._lanes
 
-    def _new_link(self, lanes: Lanes | None) -> Link:
-        # A world of its own has a Boundary only in _readmit, where a gate may be waiting.
-        return Link(lanes, self._channel.backend, (1 << self.group_size) - 1, drains=not self._channel.own_world)
+    def _link(self, lanes: Lanes | None) -> None:
+        """Links the lanes with those of the other ranks. Without lanes, it leaves their link, and raises."""
+        self._channel.link = link = Link(lanes, self._channel.backend, (1 << self.group_size) - 1)
+        if lanes is not None:
+            lanes.route(link, self._routes_by_mask)
 
     def _agree_on_lanes(self, lanes: Lanes | None, shape: Shape) -> None:
         """Is the first comparison of the ranks' settings. It carries the offer, so that this costs no further step."""
@@ -58,8 +65,8 @@ class LaneSetup:
             return
         if lanes is None:
             return
-        self._channel.link = link = self._new_link(lanes)
-        if link.form():
+        self._link(lanes)
+        if lanes.form():
             self._lane_bytes = lanes.size
         else:
             self._channel.unlink()
@@ -71,12 +78,13 @@ class LaneSetup:
             self._withdraw(lanes)
             return
         with contextlib.suppress(DistBackendError):  # without lanes, it only leaves the link
-            self._channel.link = self._new_link(lanes)
+            self._link(lanes)
         link = self._channel.link
         if lanes is None or link is None:
             raise ValueError(f"the other ranks run steps in kernels, but {_lanes.VARIABLE} is off here, or a warning has said why not")
         if link.spans_hosts or lanes.size != size:
             raise ValueError(f"the other ranks run steps in kernels, which needs their host and their buffer size of {size} bytes")
+        lanes.map_members(link)
         self._lane_bytes = size
 
     def _withdraw(self, lanes: Lanes | None) -> None:
@@ -89,17 +97,8 @@ class LaneSetup:
         if lanes is not None:
             lanes.close()
 
-    def _choose_link(self, mask: int) -> Link | None:
-        self._readmit()
-        self._publish_mask()
-        return self._channel.link
-
     def _readmit(self) -> None:
-        """Runs before a replayed dispatch, for a subclass that lets late ranks return."""
-
-    def _exclusive(self) -> Any:
-        """Returns a context that keeps _choose_link from running."""
-        return contextlib.nullcontext() if self._lanes is None else self._lanes.lock
+        """Runs before a replayed dispatch on the host's path, for a subclass that lets late ranks return."""
 
     def _agreed_ranks(self) -> tuple[int, int]:
         """Returns the epoch of the newest dispatch, combine or join, and its ranks as bits. They are equal on all survivors."""
@@ -107,14 +106,9 @@ class LaneSetup:
         newest = info.agreed_epoch, _abi.mask(info.agreed)
         return newest if link is None else link.newest(*newest)
 
-    def _masked_ranks(self) -> int:
-        """Returns the mask as far as the host knows it, as bits."""
-        return ~self._agreed_ranks()[1]
-
     def _publish_mask(self) -> None:
         if self._lanes is not None:
-            with self._lanes.lock:
-                self._lanes.set_masked(self._masked_ranks())
+            self._lanes.set_masked(sum(1 << rank for rank in self._masked), ~self._agreed_ranks()[1])
 
     def _query_lanes(self, mask: torch.Tensor) -> bool:
         """Queues the query of the mask, if the buffer has lanes for its ranks."""
@@ -141,18 +135,16 @@ class LaneSetup:
             raise
 
     def _lanes_for(self, x: Any) -> Lanes | None:
-        """Returns the lanes if a dispatch should try them. An eager one maps a joiner here, and not beside a waiting gate."""
+        """Returns the lanes if a dispatch should try them. An eager one forms their session here, so that it can fall back."""
         if self._lanes is None:
             return None
         if why := self._against_lanes():
             _lanes.warn(why)
             return None
         self._lanes.check()
-        with self._lanes.lock:
-            link = self._channel.link
-        if link is None or self._channel.backend.ranks != self.group_size:
+        if self._channel.link is None or self._channel.backend.ranks != self.group_size:
             return None
-        if _graphs.capturing(x) or link.form():
+        if _graphs.capturing(x) or self._lanes.form():
             return self._lanes
         self._unlink()
         self._bequeath()

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import torch
+from torch.distributed import DistBackendError
 
 from .. import _graphs
 from ..errors import ranks_of
@@ -18,8 +19,8 @@ from ._kernels import event_after
 from ._lanes import Call, Lanes, Unsupported
 from ._padded import Combined, Dispatched, Hook
 
-#: The hidden size, top-k, largest number of tokens and local experts of the empty step that announces the host's path.
-_ANNOUNCEMENT = 8, 32, 1, 1
+#: The hidden size, top-k, largest number of tokens and local experts of the empty steps that announce something to all ranks.
+_HOST_PATH, _GROWTH = (8, 32, 1, 1), (16, 32, 1, 1)
 
 
 class Phase(enum.IntEnum):
@@ -39,6 +40,10 @@ class _Arguments(ctypes.Structure):
         ("layer", ctypes.c_uint64),
         *_abi._fields(ctypes.c_uint32, "ranks tokens max_tokens top_k id_columns local_experts hidden fp8 column_major stats_size"),
     ]
+
+
+class _Refused(Unsupported):
+    """All ranks have found that they can have no session."""
 
 
 class Watch(NamedTuple):
@@ -174,8 +179,24 @@ def _arguments(lanes: Lanes, request: _padded.Request, watch: Watch) -> _Argumen
     a.tokens, a.hidden = rows.shape
     a.fp8 = 1 + bool(options.round_scale) + bool(options.use_ue8m0) if options.use_fp8 else 0
     a.stats_size = 0 if request.stats is None else request.stats.itemsize
-    _lanes.call(Call.FITS, lanes.handle, data=a)
+    if _lanes.call(Call.FITS, lanes.handle, True, data=a)[0]:
+        _grow(lanes, a, watch)
     return a
+
+
+def _grow(lanes: Lanes, a: _Arguments, watch: Watch) -> None:
+    """Makes room on all ranks for a top-k beyond that of the size hints, or raises Unsupported."""
+    if lanes.may_grow:
+        lanes.active = watch.active
+        mask = lanes.last_mask()
+        if _lanes.call(Call.CAN_GROW, lanes.handle, mask)[0]:
+            _announce(lanes, 0, watch, _GROWTH)
+            with contextlib.suppress(DistBackendError):  # the next call tells all ranks that the sizes differ
+                _lanes.call(Call.GROW, lanes.handle, data=a)
+            if not lanes.form(mask):
+                raise _Refused("not every rank has room for the larger top-k")
+            lanes.drain()  # it unmaps the peers' old memory
+    _lanes.call(Call.FITS, lanes.handle, data=a)
 
 
 def _free_lane(lanes: Lanes) -> int | None:
@@ -184,12 +205,12 @@ def _free_lane(lanes: Lanes) -> int | None:
     return lanes.steps.index(None) if None in lanes.steps else None
 
 
-def _announce(lanes: Lanes, lane: int, watch: Watch) -> None:
-    """Runs an empty step before one on the host's path. It fails on all ranks if another has taken the lanes.
+def _announce(lanes: Lanes, lane: int, watch: Watch, what: tuple[int, int, int, int] = _HOST_PATH) -> None:
+    """Runs an empty step, which fails on all ranks if another does something else, such as a step in kernels.
 
-    Without it, the ranks on the two paths would wait for each other until one was evicted.
+    Without it, ranks on different paths would wait for each other until one was evicted.
     """
-    hidden, top_k, limit, local = _ANNOUNCEMENT
+    hidden, top_k, limit, local = what
     x = torch.empty((0, hidden), dtype=torch.bfloat16, device=lanes.device)
     ids, weights = (x.new_empty((0, top_k), dtype=dtype) for dtype in (torch.int64, torch.float32))
     request = _padded.Request(x, ids, limit, local, lanes.ranks, None, _padded.Options(False))
@@ -205,7 +226,7 @@ def _announce(lanes: Lanes, lane: int, watch: Watch) -> None:
 
 def _fall_back(lanes: Lanes, watch: Watch, why: Unsupported) -> None:
     _lanes.warn(why)
-    if (lane := _free_lane(lanes)) is None:  # so no rank can take one
+    if (lane := _free_lane(lanes)) is None or isinstance(why, _Refused):  # so no rank can take one
         return
     if _graphs.thread_is_capturing():
         _graphs.add_break(functools.partial(_announce, lanes, lane, watch))
@@ -225,7 +246,7 @@ def dispatch(
         with _failing_all_ranks(lanes):
             request, watch = checked()
         a = _arguments(lanes, request, watch)
-        if (a.hidden, a.top_k, a.max_tokens, a.local_experts) == _ANNOUNCEMENT:
+        if (a.hidden, a.top_k, a.max_tokens, a.local_experts) in (_HOST_PATH, _GROWTH):
             raise Unsupported("top-k is larger than num_experts")
     except Unsupported as error:
         _fall_back(lanes, watch, error)

@@ -1,7 +1,7 @@
 """The lanes of a buffer, on which low-latency steps run in kernels, and their sessions. Not run on a GPU.
 
-A replay runs no Python. So a lane that needs a session asks for it from the GPU, and a thread answers. That thread
-must not wait for the GPU, and neither may any other that holds Lanes.lock.
+A replay runs no Python. So a lane that needs a session asks the library for it, which answers without Python. An owner
+only tells the library beforehand how to choose: see Lanes.route.
 """
 
 from __future__ import annotations
@@ -9,30 +9,29 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import enum
-import logging
 import os
 import sys
-import threading
 import warnings
 import weakref
-from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch.distributed import DistBackendError
 
-from .. import _graphs, _native
+from .. import _exit, _graphs, _native, _rendezvous
 from ..errors import Code
 from . import _abi
-from ._errors import detached, exception, reason
+from ._errors import exception, reason
 
 VARIABLE = "SERRY_EP_KERNELS"
 COUNT = 2
+EVERY_RANK = 255
 
 #: enum serry_lanes_call of lanes.h.
 Call = enum.IntEnum(
     "Call",
-    "WANTED NEW CARD MAP FITS RUN MASK SET_MASKED SKIP CHECK FAIL DRAIN RESET REQUEST GRANT CLOSE LINK FORM SET_TIMEOUT AGREED UNLINK",
+    "WANTED NEW CARD MAP FITS CAN_GROW GROW GROW_LIKE RUN MASK SET_MASKED SKIP CHECK FAIL DRAIN RESET SESSION ROUTE KNOW INVITE"
+    " MISSING RETIRE MAP_MEMBERS CLOSE LINK SET_TIMEOUT AGREED UNLINK",
     start=0,
 )
 
@@ -74,7 +73,7 @@ def gpu_in_use() -> torch.device:
     return _abi.CPU
 
 
-def offer(rank: int, ranks: int, size: int, choose: Callable[[int], Link | None], device: torch.device | None = None) -> Lanes | None:
+def offer(rank: int, ranks: int, size: int, owner: object, device: torch.device | None = None) -> Lanes | None:
     """Returns lanes if the variable is on, or warns that this rank can have none. The arguments are those of Lanes."""
     if not wanted():
         return None
@@ -84,7 +83,7 @@ def offer(rank: int, ranks: int, size: int, choose: Callable[[int], Link | None]
             raise Unsupported("the buffer is made before the process uses a GPU, or is for the CPU")
         if size <= 0:
             raise Unsupported("the buffer has no size: pass the size hint as num_rdma_bytes or num_ep_buffer_bytes")
-        return Lanes(device, rank, ranks, size, choose)
+        return Lanes(device, rank, ranks, size, owner)
     except DistBackendError as error:
         warn(reason(error))
         return None
@@ -93,19 +92,14 @@ def offer(rank: int, ranks: int, size: int, choose: Callable[[int], Link | None]
 class Link:
     """Forms the sessions of lanes with the ranks of a backend. members has their ranks in the lanes, as bits."""
 
-    def __init__(self, lanes: Lanes | None, backend: Any, members: int, drains: bool) -> None:
-        self.handle, self.spans_hosts, *_ = call(Call.LINK, backend.handle, lanes.handle if lanes else 0, members, drains)
-        self.refused = False
-        """The ranks have found that they can have no session."""
+    def __init__(self, lanes: Lanes | None, backend: Any, members: int) -> None:
+        may_grow = lanes is not None and lanes.may_grow
+        self.handle, self.spans_hosts, *_ = call(Call.LINK, backend.handle, lanes.handle if lanes else 0, members, may_grow)
 
-    def form(self) -> bool:
-        """Forms a session with the other ranks, unless there is one. If they can have none, it warns and returns False."""
-        try:
-            call(Call.FORM, self.handle)
-        except Unsupported as error:
-            warn(error)
-            self.refused = True
-        return not self.refused
+    @property
+    def refused(self) -> bool:
+        """The ranks have found that they can have no session."""
+        return bool(call(Call.AGREED, self.handle)[2])
 
     def set_timeout(self, nanoseconds: int) -> None:
         call(Call.SET_TIMEOUT, self.handle, nanoseconds)
@@ -121,62 +115,89 @@ class Link:
 
 
 class Lanes:
-    """The two lanes of one of so many ranks, with size bytes for results.
+    """The two lanes of one of so many ranks, with size bytes for results. They end with their owner."""
 
-    choose is a method of their owner, with which they end. It returns the link for a dispatch, whose active_ranks it gets as bits.
-    """
-
-    def __init__(self, device: torch.device, rank: int, ranks: int, size: int, choose: Any) -> None:
+    def __init__(self, device: torch.device, rank: int, ranks: int, size: int, owner: object) -> None:
         while _dropped:
             _dropped.pop().close()
         self.device, self.ranks, self.size = device, ranks, size
         self.handle: int = call(Call.NEW, 0, device.index, rank, ranks, min(size, 1 << 62))[0]
-        self.lock = threading.RLock()
-        """Is held around choose."""
         self.steps: list[Any] = [None] * COUNT
         """The step in flight on each lane."""
         self.streams: list[tuple[Any, bool] | None] = [None] * COUNT
         """The stream that each lane has used last, and whether that was capturing."""
         self.active: torch.Tensor | None = None
         """The active_ranks of the last dispatch."""
-        self.retired: list[object] = []
-        """What choose must not free, because that may wait for the GPU."""
-        self._choose, self._pid = weakref.WeakMethod(choose), os.getpid()
-        self._refusal: Exception | None = None
-        self._answering = threading.Thread(target=self._answer, name="serry.ep lanes", daemon=True)
-        self._answering.start()
-        weakref.finalize(choose.__self__, self.drop).atexit = False
-
-    def _answer(self) -> None:
-        torch.cuda.set_device(self.device)
-        with contextlib.suppress(DistBackendError):  # the lanes are closed
-            while True:
-                lane, number, mask, _ = call(Call.REQUEST, self.handle)
-                try:
-                    self._grant(lane, number, mask)
-                except Exception as error:
-                    logging.getLogger("serry").warning("serry.ep: the ranks cannot begin a step in kernels, so all are masked: %s", error)
-                    self._refusal = self._refusal or detached(error)
-                    call(Call.GRANT, self.handle, lane, number, 0)
-
-    def _formed_link(self, mask: int) -> Link | None:
-        call(Call.CHECK, self.handle)
-        choose = self._choose()
-        link: Link | None = choose(mask) if choose else None
-        return link if link is not None and link.form() else None
-
-    def _grant(self, lane: int, number: int, mask: int) -> None:
-        with self.lock:
-            if (link := self._formed_link(mask)) is None:
-                raise Unsupported("serry.ep: the present ranks cannot run steps in kernels: capture the graphs again, with breaks")
-            call(Call.GRANT, self.handle, lane, number, link.handle)
+        self._owner, self._pid = weakref.ref(owner), os.getpid()
+        self._stores: dict[Any, Any] = {}  # the library may use each until the lanes are closed
+        weakref.finalize(owner, self.drop).atexit = False
+        _exit.leavers.add(self)
 
     @property
     def captured(self) -> bool:
         return self in _in_graphs
 
+    @property
+    def may_grow(self) -> bool:
+        """No graph and no step has the address of the memory."""
+        return not (self.captured or any(self.steps) or _graphs.thread_is_capturing())
+
     def keep_for_graph(self) -> None:
-        _in_graphs[self] = self._choose()
+        _in_graphs[self] = self._owner()
+
+    # How a dispatch finds its ranks.
+
+    def route(self, link: Link | None, by_mask: bool = False) -> None:
+        """Gives later dispatches the ranks of a link, or those of them that are set in active_ranks. Without a link they fail."""
+        call(Call.ROUTE, self.handle, link.handle if link else 0, by_mask)
+
+    def know(self, epoch: int, present: int, gone: int) -> None:
+        """Tells a route by mask which losses need no other session. The arguments are the fields of the Go type lanes.Losses."""
+        call(Call.KNOW, self.handle, epoch, present & EVERY_RANK, gone & EVERY_RANK)
+
+    def meet_in_store(self) -> None:
+        """Gives later dispatches the ranks of the last invite. Until then this rank is alone."""
+        call(Call.ROUTE, self.handle, 0, False, True)
+
+    def invite(self, ranks: int, store: Any, timeout: float, join_timeout: float) -> None:
+        """Sets the ranks that meet in a store, as bits. With none, a dispatch fails."""
+        if store is not None and store not in self._stores:
+            self._stores[store] = _native.load().Meeting(torch.distributed.PrefixStore("serry/ep", store))
+        address, via = (0, "") if store is None else (self._stores[store].address, _rendezvous.route(store, None))
+        call(Call.INVITE, self.handle, ranks, address, *(int(min(t, 1e9) * 1e9) for t in (timeout, join_timeout)), data=via.encode())
+
+    def missing(self) -> int:
+        """Returns the invited ranks that steps have lacked since the last call. The GPU must be idle."""
+        return int(call(Call.MISSING, self.handle)[0])
+
+    def retire(self, ranks: int) -> None:
+        """Leaves the meetings that have one of these ranks, or that have evicted this one."""
+        call(Call.RETIRE, self.handle, ranks & EVERY_RANK)
+
+    def leave(self) -> None:
+        """Leaves all meetings in order, at the end of the process."""
+        with contextlib.suppress(DistBackendError):  # the lanes are closed
+            if self._stores and os.getpid() == self._pid:
+                self.route(None)
+
+    def form(self, mask: int = EVERY_RANK) -> bool:
+        """Forms a session with the other ranks, unless there is one. If they can have none, it warns and returns False."""
+        try:
+            call(Call.SESSION, self.handle, mask)
+        except Unsupported as error:
+            warn(error)
+            return False
+        return True
+
+    def last_mask(self) -> int:
+        """Returns the active_ranks of the last dispatch as bits. It waits for the GPU."""
+        return EVERY_RANK if self.active is None else sum(bool(on) << rank for rank, on in enumerate(self.active[:8].tolist()))
+
+    # The peers' memory.
+
+    def map_members(self, link: Link) -> None:
+        """Maps the members of a link before a gate can wait for them. It waits for a joiner to make its buffer."""
+        call(Call.MAP_MEMBERS, self.handle, link.handle)
 
     def card(self) -> bytes:
         """Returns what a peer passes to map."""
@@ -187,19 +208,21 @@ class Lanes:
     def map(self, card: bytes) -> None:
         call(Call.MAP, self.handle, data=card)
 
+    def grow_like(self, card: bytes) -> bool:
+        """Takes the size of a peer that has grown, if possible. It returns whether these lanes have ever grown."""
+        return bool(call(Call.GROW_LIKE, self.handle, data=card if self.may_grow else self.card())[0])
+
+    # Errors and masks.
+
     def check(self) -> None:
         """Raises the error that has stopped the lanes, as far as the GPU has come. It lasts until reset."""
-        try:
-            call(Call.CHECK, self.handle)
-        except DistBackendError as error:
-            raise detached(self._refusal or error) from None
+        call(Call.CHECK, self.handle)
 
     def fail(self, error: ValueError) -> None:
         """Takes the place of a call with bad arguments: it stops the lanes of all ranks, and raises."""
         self.drain()
-        mask = 255 if self.active is None else sum(bool(on) << rank for rank, on in enumerate(self.active.tolist()))
-        with self.lock, contextlib.suppress(DistBackendError):
-            self._formed_link(mask)  # the other ranks may be waiting for a new session
+        with contextlib.suppress(DistBackendError):
+            self.form(self.last_mask())  # the other ranks may be waiting for a new session
         call(Call.FAIL, self.handle, data=reason(error).encode(errors="replace"))
         self.check()
 
@@ -220,11 +243,10 @@ class Lanes:
         """Drains, clears an error with the steps in flight, and makes the next dispatches choose their link again."""
         if self._outside_capture(Call.RESET)[0]:
             self.steps = [None] * COUNT
-        self._refusal, self.retired = None, []
 
-    def set_masked(self, ranks: int) -> None:
-        """Sets the ranks that query reports in any case."""
-        call(Call.SET_MASKED, self.handle, ranks & 255)
+    def set_masked(self, masked: int, lost: int = 0) -> None:
+        """Sets the ranks that query reports in any case. A lost one counts until a step has a session with it."""
+        call(Call.SET_MASKED, self.handle, masked & EVERY_RANK, lost & EVERY_RANK)
 
     def query(self, mask: torch.Tensor) -> None:
         """Writes 1 for each masked rank, and for each that the steps before it on the current stream have lacked."""
@@ -246,7 +268,7 @@ class Lanes:
         """Is close for a finalizer."""
         if sys.is_finalizing() or os.getpid() != self._pid:
             return
-        if _graphs.thread_is_capturing() or threading.current_thread().name == self._answering.name:
+        if _graphs.thread_is_capturing():
             _dropped.append(self)
         else:
             self.close()
