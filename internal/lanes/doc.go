@@ -26,7 +26,11 @@
 //
 // A [Session] is a fixed set of processes, which only losses shrink. A [Link] forms the sessions of one process
 // group. A lane asks its host for a session in its first dispatch, and after a join or a change of mask. The
-// answer is the address of a page, so it needs no CUDA call and no new capture.
+// answer is the address of a page, so it needs no new capture.
+//
+// Whatever a gate waits for needs neither the program's threads nor a CUDA call: loading a kernel waits for the GPU,
+// and holds the driver's lock, and often Python's. A goroutine of the Buffer answers, and a [Router] chooses the
+// link. The call that admits a rank maps its memory, with [Buffer.MapMembers].
 //
 // A lane leaves a session between two steps, without waiting. A slow peer can still finish its last sum, because
 // each source has its own room for results and its own copy of the last seal. Seals name their session, which
