@@ -79,6 +79,7 @@ nav:
       - docs/reference/ep-torch.md
       - docs/reference/placement.md
       - docs/reference/transformers.md
+      - docs/reference/profiling.md
       - docs/reference/weights.md
       - docs/reference/transfer.md
       - docs/reference/store.md

@@ -52,6 +52,9 @@ func Join(ctx context.Context, cfg Config) (*World, error) {
 		e, again := errors.AsType[*bootstrap.Restart](err)
 		if !again {
 			joinreport.Write(joinOutcome(err))
+			if err == nil {
+				w.proc.reported.Store(true)
+			}
 			return w, err
 		}
 		over = e.Over

@@ -69,6 +69,7 @@ func (w *World) requestLeave(ctx context.Context) error {
 	if !unfinished { // otherwise the others are not finishing too, and must see the loss soon
 		w.awaitQuits(ctx)
 	}
+	w.proc.reportEnd(true)
 	w.proc.life.markLeaving()
 	w.proc.agent.Post(fault.Leave{})
 	for !w.proc.life.hasLeft() {

@@ -7,6 +7,7 @@ import (
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/cluster/joinreport"
 	"github.com/serry-project/serry/mesh"
 	"github.com/serry-project/serry/pg/internal/bootstrap"
 )
@@ -33,6 +34,7 @@ type process struct {
 	interrupted interruptions
 	lanes       laneTable
 	obs         observers
+	reported    atomic.Bool  // the launcher knows of this membership, and not yet of its end
 	localRanks  atomic.Int32 // the number of members on this host
 	cores       atomic.Int32 // the number of cores that they may use
 }
@@ -49,9 +51,17 @@ func (p *process) overErr() error { return p.life.err() }
 
 // end ends this process's membership with err, and wakes all callers. Only the first call has an effect.
 func (p *process) end(err error) {
+	p.reportEnd(false)
 	first := p.life.setErr(err)
 	if first {
 		p.onEnd(err)
+	}
+}
+
+// reportEnd tells the launcher that this membership ends. Only the first call has an effect.
+func (p *process) reportEnd(inOrder bool) {
+	if p.reported.Swap(false) {
+		joinreport.WriteEnd(inOrder)
 	}
 }
 

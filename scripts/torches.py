@@ -124,7 +124,7 @@ def test(version: str, tests: list[str], keyword: str) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("tests", nargs="*", default=SUITES, help="folders, files or FILE::TEST (default: %(default)s)")
-    parser.add_argument("--torch", action="append", metavar="VERSION", help="test only with this release, such as 2.9.1; may be repeated")
+    parser.add_argument("--torch", action="append", metavar="VERSION", help="test only with this release, such as 2.9.1, or the newest; may be repeated")
     parser.add_argument("-k", default="", metavar="EXPRESSION", help="select tests by name, as in pytest")
     parser.add_argument("--json", action="store_true", help="print the outcome of each version on stdout")
     args = parser.parse_args()
@@ -132,9 +132,10 @@ def main() -> None:
     for t in tests:
         if not any(Path(t).is_relative_to(suite) for suite in SUITES):
             parser.error(f"{t} is not in {' or '.join(SUITES)}")
-    for version in args.torch or []:
+    args.torch = [releases()[0] if version == "newest" else version for version in args.torch or []]
+    for version in args.torch:
         if not re.fullmatch(r"\d+\.\d+\.\d+", version):
-            parser.error(f"--torch is {version!r}, want a release such as 2.9.1")
+            parser.error(f"--torch is {version!r}, want a release such as 2.9.1, or newest")
     tested = args.torch or TESTED
     compiled = [] if args.torch else [v for v in releases() if v not in tested and f"torch=={v}" not in requirements()]
     outcomes = {}

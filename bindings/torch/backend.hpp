@@ -114,16 +114,16 @@ class Backend final : public c10d::Backend {
   WorkPtr reduce(Tensors& tensors, const c10d::ReduceOptions& o) override;
   WorkPtr allgather(std::vector<Tensors>& outs, Tensors& ins, const c10d::AllgatherOptions& o) override;
   WorkPtr allgather_coalesced(std::vector<Tensors>& outs, Tensors& ins, const c10d::AllgatherOptions& o) override;
-  WorkPtr _allgather_base(at::Tensor& out, at::Tensor& in, const c10d::AllgatherOptions& o) override;
-  WorkPtr allgather_into_tensor_coalesced(Tensors& outs, Tensors& ins, const c10d::AllgatherOptions& o) override;
+  WorkPtr SERRY_ALL_GATHER_SINGLE(at::Tensor& out, at::Tensor& in, const c10d::AllgatherOptions& o) override;
+  WorkPtr SERRY_ALL_GATHER_SINGLE_COALESCED(Tensors& outs, Tensors& ins, const c10d::AllgatherOptions& o) override;
   WorkPtr gather(std::vector<Tensors>& outs, Tensors& ins, const c10d::GatherOptions& o) override;
-  WorkPtr gather_into_tensor(at::Tensor& out, at::Tensor& in, const c10d::GatherOptions& o); // overrides where torch has it
+  WorkPtr SERRY_GATHER_SINGLE(at::Tensor& out, at::Tensor& in, const c10d::GatherOptions& o); // overrides where torch has it
   WorkPtr scatter(Tensors& outs, std::vector<Tensors>& ins, const c10d::ScatterOptions& o) override;
   WorkPtr reduce_scatter(Tensors& outs, std::vector<Tensors>& ins, const c10d::ReduceScatterOptions& o) override;
-  WorkPtr _reduce_scatter_base(at::Tensor& out, at::Tensor& in, const c10d::ReduceScatterOptions& o) override;
-  WorkPtr reduce_scatter_tensor_coalesced(Tensors& outs, Tensors& ins, const c10d::ReduceScatterOptions& o) override;
+  WorkPtr SERRY_REDUCE_SCATTER_SINGLE(at::Tensor& out, at::Tensor& in, const c10d::ReduceScatterOptions& o) override;
+  WorkPtr SERRY_REDUCE_SCATTER_SINGLE_COALESCED(Tensors& outs, Tensors& ins, const c10d::ReduceScatterOptions& o) override;
   WorkPtr alltoall(Tensors& outs, Tensors& ins, const c10d::AllToAllOptions& o) override;
-  WorkPtr alltoall_base(at::Tensor& out, at::Tensor& in, std::vector<int64_t>& out_splits, std::vector<int64_t>& in_splits,
+  WorkPtr SERRY_ALL_TO_ALL_SINGLE(at::Tensor& out, at::Tensor& in, std::vector<int64_t>& out_splits, std::vector<int64_t>& in_splits,
                         const c10d::AllToAllOptions& o) override;
   WorkPtr send(Tensors& tensors, int to, int tag) override;
   WorkPtr recv(Tensors& tensors, int from, int tag) override;
@@ -133,7 +133,9 @@ class Backend final : public c10d::Backend {
   void startCoalescing() override;
   WorkPtr endCoalescing() override;
 
+#if SERRY_TORCH < 216
   void setSequenceNumberForGroup() override {} // it begins with 0 everywhere
+#endif
   uint64_t getSequenceNumberForGroup() override { return recount(), issued_; }
 
   c10::intrusive_ptr<c10d::Backend> split(const StorePtr& store, const std::vector<int>& ranks,
@@ -167,6 +169,8 @@ class Backend final : public c10d::Backend {
   Stopping& stopping() { return state_->stopping; }
   Forgiven& forgiven() { return state_->forgiven; }
   const Settings& settings() const { return settings_; }
+  std::pair<std::string, std::string> labels() const; // the name and the description of the group, for traces
+  uint64_t entry() const { return world_ ? world_->entry.load() : 0; } // see World
   bool is_subgroup() const;
   int size_now() const { return ranks_; } // that of the world grows
   void keep(at::Tensor mirror) { mirror_ = std::move(mirror); }
@@ -180,6 +184,7 @@ class Backend final : public c10d::Backend {
   std::exception_ptr stop(const Call& c);
   WorkPtr to_self(c10d::OpType type, const at::Tensor& t, int tag);
   WorkPtr issue(Call& c, bool later, Milliseconds timeout);
+  WorkPtr extended(Call& c, bool later, Milliseconds timeout);
   WorkPtr submit(Call& c, bool later, Milliseconds timeout);
   WorkPtr enqueue(Call& c, bool later, std::chrono::nanoseconds timeout, const Profiled& profiled);
   WorkPtr capture(Call& c, Milliseconds timeout);
@@ -199,6 +204,7 @@ class Backend final : public c10d::Backend {
   std::atomic<uint64_t> since_ = 0; // the entry from which the next two count
   std::atomic<uint64_t> issued_ = 0;
   std::atomic<uint32_t> monitored_ = 0;
+  std::atomic<uint64_t> messages_ = 0; // sends and receives, for traces
   bool together_ = false; // between startCoalescing and endCoalescing
   std::vector<WorkPtr> issued_together_;
   Loopback loopback_;

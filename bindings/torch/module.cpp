@@ -2,6 +2,7 @@
 #include "allocator.hpp"
 #include "backend.hpp"
 #include "callbacks.hpp"
+#include "profiling.hpp"
 #include "store.hpp"
 
 #include <torch/csrc/utils/pybind.h>
@@ -251,6 +252,12 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
     return t.numel() ? at::from_blob(t.data_ptr(), t.sizes(), t.strides(), [](void*) {}, t.options(), t.device()) : at::empty_like(t);
   });
   m.def("view", view);
+  m.def("in_span", [](const std::string& name, const std::string& group, const std::string& description, int rank, int size,
+                      int64_t sequence, const py::function& f) {
+    at::RecordFunction span(at::RecordScope::USER_SCOPE);
+    if (span.isActive()) span.before("serry:" + name);
+    return recorded({name, group, description, rank, size, sequence}, [&]() -> py::object { return f(); });
+  });
   m.def("raise_interruption", raised);
   m.def("allocator", [] { return reinterpret_cast<uintptr_t>(LentMemory::allocator()); });
   m.def("lent", LentMemory::tensor);
@@ -322,6 +329,8 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
         return e ? facts(*e) : py::object(py::none());
       })
       .def_property_readonly("settings", [](const Backend& b) { return b.settings(); })
+      .def_property_readonly("labels", &Backend::labels)
+      .def_property_readonly("entry", &Backend::entry)
       .def_property_readonly("is_subgroup", &Backend::is_subgroup)
       .def_property_readonly("stops", [](Backend& b) { return b.stopping().stops(); })
       .def_property_readonly("stopped", [](Backend& b) { return b.stopping().has_loss() && b.stopping().stops(); })

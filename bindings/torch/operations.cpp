@@ -1,6 +1,7 @@
 // The operations of the backend: what torch calls them, what it passes, and how the library sees that.
 #include "backend.hpp"
 
+#include "profiling.hpp"
 #include "rollcall.hpp"
 
 namespace serry {
@@ -9,24 +10,25 @@ namespace {
 
 struct Name {
   c10d::OpType type;
-  const char* title; // for profilers
+  const char* title;      // for profilers
+  const char* collective; // NCCL's name in a trace
 };
 
 Name name(const serry_call& call) {
   switch (call.op) {
-    case SERRY_OP_ALL_REDUCE: return {c10d::OpType::ALLREDUCE, "serry:all_reduce"};
-    case SERRY_OP_ALL_GATHER: return {c10d::OpType::ALLGATHER, "serry:all_gather"};
-    case SERRY_OP_ALL_TO_ALL: return {c10d::OpType::ALLTOALL, "serry:all_to_all"};
-    case SERRY_OP_BROADCAST: return {c10d::OpType::BROADCAST, "serry:broadcast"};
-    case SERRY_OP_REDUCE: return {c10d::OpType::REDUCE, "serry:reduce"};
-    case SERRY_OP_REDUCE_SCATTER: return {c10d::OpType::REDUCE_SCATTER, "serry:reduce_scatter"};
-    case SERRY_OP_GATHER: return {c10d::OpType::GATHER, "serry:gather"};
-    case SERRY_OP_SCATTER: return {c10d::OpType::SCATTER, "serry:scatter"};
-    case SERRY_OP_SEND: return {c10d::OpType::SEND, "serry:send"};
+    case SERRY_OP_ALL_REDUCE: return {c10d::OpType::ALLREDUCE, "serry:all_reduce", "allreduce"};
+    case SERRY_OP_ALL_GATHER: return {c10d::OpType::ALLGATHER, "serry:all_gather", "all_gather"};
+    case SERRY_OP_ALL_TO_ALL: return {c10d::OpType::ALLTOALL, "serry:all_to_all", "all_to_all"};
+    case SERRY_OP_BROADCAST: return {c10d::OpType::BROADCAST, "serry:broadcast", "broadcast"};
+    case SERRY_OP_REDUCE: return {c10d::OpType::REDUCE, "serry:reduce", "reduce"};
+    case SERRY_OP_REDUCE_SCATTER: return {c10d::OpType::REDUCE_SCATTER, "serry:reduce_scatter", "reduce_scatter"};
+    case SERRY_OP_GATHER: return {c10d::OpType::GATHER, "serry:gather", "gather"};
+    case SERRY_OP_SCATTER: return {c10d::OpType::SCATTER, "serry:scatter", "scatter"};
+    case SERRY_OP_SEND: return {c10d::OpType::SEND, "serry:send", "send"};
     case SERRY_OP_RECV:
-      if (call.root == SERRY_ANY_RANK) return {c10d::OpType::RECVANYSOURCE, "serry:recvAnySource"};
-      return {c10d::OpType::RECV, "serry:recv"};
-    default: return {c10d::OpType::BARRIER, "serry:barrier"};
+      if (call.root == SERRY_ANY_RANK) return {c10d::OpType::RECVANYSOURCE, "serry:recvAnySource", "recv"};
+      return {c10d::OpType::RECV, "serry:recv", "recv"};
+    default: return {c10d::OpType::BARRIER, "serry:barrier", "barrier"};
   }
 }
 
@@ -51,9 +53,9 @@ std::string shape(const at::Tensor& t) { return c10::str(t.scalar_type(), " ", t
 
 // A newcomer cannot know how far the others have counted, so all begin anew where it enters.
 void Backend::recount() {
-  const uint64_t entry = world_ ? world_->entry.load() : 0;
-  if (since_ == entry) return;
-  since_ = entry, issued_ = 0, monitored_ = 0;
+  const uint64_t last = entry();
+  if (since_ == last) return;
+  since_ = last, issued_ = 0, monitored_ = 0;
   if (stopping().has_loss() && open()) stopping().joined(info().active);
 }
 
@@ -88,6 +90,24 @@ std::exception_ptr Backend::stop(const Call& c) {
 
 WorkPtr Backend::issue(Call& c, bool later, Milliseconds timeout) {
   if (C10_UNLIKELY(c.captured())) return capture(c, timeout);
+  const bool message = c.call.op >= SERRY_OP_SEND;
+  if (message) ++messages_;
+  if (C10_LIKELY(!at::hasCallbacks())) return extended(c, later, timeout);
+  recount();
+  const auto [group, description] = labels();
+  Described d{name(c.call).collective, group, description, getRank(), ranks_};
+  d.sequence = static_cast<int64_t>(message ? messages_.load() : issued_ + 1), d.message = message;
+  for (const auto& t : c.inputs()) d.in_elements += t.numel(), d.dtype = t.scalar_type();
+  for (const auto& t : c.results()) d.out_elements += t.numel();
+  return recorded(d, [&] { return extended(c, later, timeout); });
+}
+
+std::pair<std::string, std::string> Backend::labels() const {
+  return {getGroupUid().empty() ? settings_.name : getGroupUid(), getGroupDesc()};
+}
+
+// extended submits an operation with the ephemeral timeouts that are in force.
+WorkPtr Backend::extended(Call& c, bool later, Milliseconds timeout) {
   if (C10_LIKELY(!extensions_.any())) return submit(c, later, timeout);
   const std::chrono::nanoseconds own(timeout_ ? timeout_.load() : about(handle()).timeout);
   const auto usual = timeout.count() > 0 ? std::min(timeout, Longest) : std::chrono::ceil<Milliseconds>(own);
@@ -106,7 +126,7 @@ WorkPtr Backend::capture(Call& c, Milliseconds timeout) {
     self->issue(again, false, timeout);
   });
   c.staging.store();
-  const auto [type, title] = name(c.call);
+  const auto [type, title, _] = name(c.call);
   auto w = c10::make_intrusive<Ended>(getRank(), ranks_, type, Profiled(title, [&] { return c.inputs(); }), c.results());
   w->captured = true;
   w->end();
@@ -116,7 +136,7 @@ WorkPtr Backend::capture(Call& c, Milliseconds timeout) {
 WorkPtr Backend::submit(Call& c, bool later, Milliseconds timeout) {
   const auto group = handle();
   may_wait();
-  const auto [type, title] = name(c.call);
+  const auto [type, title, _] = name(c.call);
   const bool on_gpu = C10_UNLIKELY(c.stream());
   if (on_gpu) check_device(c.stream()->device());
   c.call.timeout = timeout.count() > 0 ? nanoseconds(timeout) : timeout_.load(std::memory_order_relaxed);
@@ -324,7 +344,7 @@ WorkPtr Backend::allgather_coalesced(std::vector<Tensors>& outs, Tensors& ins, c
   return issue(c, o.asyncOp, o.timeout);
 }
 
-WorkPtr Backend::_allgather_base(at::Tensor& out, at::Tensor& in, const c10d::AllgatherOptions& o) {
+WorkPtr Backend::SERRY_ALL_GATHER_SINGLE(at::Tensor& out, at::Tensor& in, const c10d::AllgatherOptions& o) {
   SERRY_EXPECT(out.scalar_type() == in.scalar_type() && out.numel() == in.numel() * ranks_, "the output must have the dtype of the input and ", ranks_,
                " times its elements. The input is ", shape(in), ", and the output is ", shape(out));
   Call c(SERRY_OP_ALL_GATHER);
@@ -333,7 +353,7 @@ WorkPtr Backend::_allgather_base(at::Tensor& out, at::Tensor& in, const c10d::Al
   return issue(c, o.asyncOp, o.timeout);
 }
 
-WorkPtr Backend::allgather_into_tensor_coalesced(Tensors& outs, Tensors& ins, const c10d::AllgatherOptions& o) {
+WorkPtr Backend::SERRY_ALL_GATHER_SINGLE_COALESCED(Tensors& outs, Tensors& ins, const c10d::AllgatherOptions& o) {
   SERRY_EXPECT(!ins.empty() && outs.size() == ins.size(), "expected one output per input, but got ", outs.size(), " outputs and ", ins.size(), " inputs");
   Call c(SERRY_OP_ALL_GATHER);
   c.moves(alike(ins));
@@ -365,7 +385,7 @@ WorkPtr Backend::gather(std::vector<Tensors>& outs, Tensors& ins, const c10d::Ga
   return issue(c, o.asyncOp, o.timeout);
 }
 
-WorkPtr Backend::gather_into_tensor(at::Tensor& out, at::Tensor& in, const c10d::GatherOptions& o) {
+WorkPtr Backend::SERRY_GATHER_SINGLE(at::Tensor& out, at::Tensor& in, const c10d::GatherOptions& o) {
   SERRY_EXPECT(o.rootRank >= 0 && o.rootRank < ranks_, "invalid root rank ", o.rootRank);
   Call c(SERRY_OP_GATHER);
   c.moves(in.scalar_type());
@@ -415,7 +435,7 @@ WorkPtr Backend::reduce_scatter(Tensors& outs, std::vector<Tensors>& ins, const 
   return issue(c, o.asyncOp, o.timeout);
 }
 
-WorkPtr Backend::_reduce_scatter_base(at::Tensor& out, at::Tensor& in, const c10d::ReduceScatterOptions& o) {
+WorkPtr Backend::SERRY_REDUCE_SCATTER_SINGLE(at::Tensor& out, at::Tensor& in, const c10d::ReduceScatterOptions& o) {
   SERRY_EXPECT(out.scalar_type() == in.scalar_type() && in.numel() == out.numel() * ranks_, "the input must have the dtype of the output and ", ranks_,
                " times its elements. The output is ", shape(out), ", and the input is ", shape(in));
   Call c(SERRY_OP_REDUCE_SCATTER);
@@ -424,7 +444,7 @@ WorkPtr Backend::_reduce_scatter_base(at::Tensor& out, at::Tensor& in, const c10
   return issue(c, o.asyncOp, o.timeout);
 }
 
-WorkPtr Backend::reduce_scatter_tensor_coalesced(Tensors& outs, Tensors& ins, const c10d::ReduceScatterOptions& o) {
+WorkPtr Backend::SERRY_REDUCE_SCATTER_SINGLE_COALESCED(Tensors& outs, Tensors& ins, const c10d::ReduceScatterOptions& o) {
   SERRY_EXPECT(!ins.empty() && outs.size() == ins.size(), "expected one output per input, but got ", outs.size(), " outputs and ", ins.size(), " inputs");
   Call c(SERRY_OP_REDUCE_SCATTER);
   c.reduces(ins[0].scalar_type(), o.reduceOp);
@@ -455,7 +475,7 @@ WorkPtr Backend::alltoall(Tensors& outs, Tensors& ins, const c10d::AllToAllOptio
   return issue(c, o.asyncOp, o.timeout);
 }
 
-WorkPtr Backend::alltoall_base(at::Tensor& out, at::Tensor& in, std::vector<int64_t>& out_splits, std::vector<int64_t>& in_splits,
+WorkPtr Backend::SERRY_ALL_TO_ALL_SINGLE(at::Tensor& out, at::Tensor& in, std::vector<int64_t>& out_splits, std::vector<int64_t>& in_splits,
                                const c10d::AllToAllOptions& o) {
   SERRY_EXPECT(out.scalar_type() == in.scalar_type(), "input and output must have the same dtype, but got ", shape(in), " and ", shape(out));
   Call c(SERRY_OP_ALL_TO_ALL);
@@ -464,17 +484,17 @@ WorkPtr Backend::alltoall_base(at::Tensor& out, at::Tensor& in, std::vector<int6
   const auto parts = [&](const at::Tensor& t, const std::vector<int64_t>& splits, const char* which, auto add) {
     const auto rows = t.dim() ? t.size(0) : 1;
     if (splits.empty()) {
-      TORCH_CHECK(rows % ranks_ == 0, here("alltoall_base"), "the ", which, "'s first dimension, ", rows, ", cannot be split evenly over ", ranks_, " ranks");
+      TORCH_CHECK(rows % ranks_ == 0, here("all_to_all_single"), "the ", which, "'s first dimension, ", rows, ", cannot be split evenly over ", ranks_, " ranks");
       for (int r = 0; r < ranks_; r++) add(t.nbytes() / ranks_);
       return;
     }
-    TORCH_CHECK(splits.size() == static_cast<size_t>(ranks_), here("alltoall_base"), "expected ", ranks_, " ", which, " splits, one per rank, but got ", splits.size());
+    TORCH_CHECK(splits.size() == static_cast<size_t>(ranks_), here("all_to_all_single"), "expected ", ranks_, " ", which, " splits, one per rank, but got ", splits.size());
     int64_t sum = 0;
     for (const auto s : splits) {
-      TORCH_CHECK(s >= 0, here("alltoall_base"), "the ", which, " splits ", at::IntArrayRef(splits), " must not be negative");
+      TORCH_CHECK(s >= 0, here("all_to_all_single"), "the ", which, " splits ", at::IntArrayRef(splits), " must not be negative");
       sum += s, add(rows ? s * (t.nbytes() / rows) : 0);
     }
-    TORCH_CHECK(sum == rows, here("alltoall_base"), "the ", which, " splits ", at::IntArrayRef(splits), " add up to ", sum, ", but its first dimension is ", rows);
+    TORCH_CHECK(sum == rows, here("all_to_all_single"), "the ", which, " splits ", at::IntArrayRef(splits), " add up to ", sum, ", but its first dimension is ", rows);
   };
   if (in_splits.empty() && out_splits.empty()) {
     SERRY_EXPECT(in.nbytes() == out.nbytes(), "without splits, input and output must have the same size, but got ", shape(in), " and ", shape(out));

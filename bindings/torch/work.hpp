@@ -11,6 +11,7 @@
 
 #include <atomic>
 #include <thread>
+#include <unordered_map>
 #include <utility>
 
 namespace serry {
@@ -58,6 +59,21 @@ struct Profiled {
   std::optional<std::vector<at::Tensor>> inputs;
 };
 
+using FuturePtr = c10::intrusive_ptr<c10::ivalue::Future>;
+
+// verdict is the value of a Work's result future.
+inline c10::IValue verdict(bool ok) { return static_cast<int64_t>(ok ? c10d::WorkResult::SUCCESS : c10d::WorkResult::COMM_ERROR); }
+
+// succeeded is the result future of every operation that has ended well. torch asks for one in each call, so it is made only once.
+inline FuturePtr succeeded() {
+  static auto* const future = [] {
+    auto f = c10::make_intrusive<c10::ivalue::Future>(c10::AnyEnumType::get());
+    f->markCompleted(verdict(true));
+    return f.release();
+  }();
+  return FuturePtr::reclaim_copy(future);
+}
+
 // GroupState is the part of a group that its operations share. They may outlive the Backend.
 struct GroupState : Failures {
   std::atomic<serry_work> newest = 0; // the last asynchronous collective that was handed to the library
@@ -74,6 +90,7 @@ class Outcome : public c10d::Work {
   const int ranks; // of the group
   int sourceRank() const override { return result_.peer; }
   uint64_t getSequencenumber() const override { return result_.sequence; }
+  bool hasFutureResult() const { return true; } // overrides where torch has it. Its flight recorder learns the end from that future
 
  protected:
   // unregister drops the reference that torch keeps to a collective until it is waited for, if in-flight collectives may be graph inputs.
@@ -113,12 +130,61 @@ class Ended final : public Outcome {
     f->markCompleted(c10::IValue(tensors_));
     return f;
   }
+  FuturePtr getFutureResult() override { return succeeded(); }
 
  private:
   std::vector<at::Tensor> tensors_;
 };
 
+// UnwatchedOf holds the operations whose end torch's flight recorder wants to know. To watch each one would double the time of a small
+// one. Most are waited for at once, so a thread watches only those that are still here after a moment.
+template <class Work> class UnwatchedOf {
+ public:
+  static void add(c10::intrusive_ptr<Work> work) {
+    auto& self = instance();
+    const std::lock_guard lock(self.mutex_);
+    self.works_.emplace(work.get(), work);
+    if (!std::exchange(self.sweeping_, true)) std::thread([&self] { self.sweep(); }).detach();
+  }
+
+  // The caller must have a reference of its own.
+  static void remove(const Work* work) {
+    auto& self = instance();
+    const std::lock_guard lock(self.mutex_);
+    self.works_.erase(work);
+  }
+
+ private:
+  static UnwatchedOf& instance() {
+    static auto* const self = new UnwatchedOf; // the thread may outlive the static objects
+    return *self;
+  }
+
+  // sweep returns when it finds nothing.
+  void sweep() {
+    for (bool found = true; found;) {
+      std::this_thread::sleep_for(Milliseconds(100));
+      const Callback here;
+      if (!here) return;
+      decltype(works_) due;
+      {
+        const std::lock_guard lock(mutex_);
+        due.swap(works_);
+        sweeping_ = found = !due.empty();
+      }
+      for (const auto& [_, work] : due) work->watch();
+    }
+  }
+
+  std::mutex mutex_;
+  std::unordered_map<const Work*, c10::intrusive_ptr<Work>> works_;
+  bool sweeping_ = false;
+};
+
 class Pending final : public Outcome {
+  using Unwatched = UnwatchedOf<Pending>;
+  friend Unwatched;
+
  public:
   // group is that of a collective, and zero for a message. Either started or enqueue must follow.
   Pending(int rank, int ranks, c10d::OpType type, const Profiled& p, const Call& c, GroupKey group, std::shared_ptr<GroupState> state)
@@ -140,6 +206,7 @@ class Pending final : public Outcome {
   void started(serry_work handle) {
     handle_.store(handle, std::memory_order_release);
     if (group.second) state_->newest.store(handle, std::memory_order_release);
+    if (C10_UNLIKELY(recordFunctionEndCallback_)) watch(); // its span ends with the operation, and not with the wait for it
   }
 
   // enqueue is for an operation that has staging buffers or has to wait for its turn. A failure to start is the Work's outcome.
@@ -148,6 +215,7 @@ class Pending final : public Outcome {
     const bool instant = !state_->must_follow(c);
     timeout_ = timeout, enqueued_ = true;
     staged_ = std::make_unique<Call>(std::move(c));
+    if (recordFunctionEndCallback_) watch();
     if (!group.second) return submit(on, std::nullopt); // messages keep the order of the calls
     auto* self = c10::intrusive_ptr<Pending>::reclaim_copy(this).release();
     Order::enqueue(group, [self, on](Order::Position at) {
@@ -216,6 +284,18 @@ class Pending final : public Outcome {
     if (!group.second) lib.wait(handle_, Look, nullptr, nullptr); // the timeout of a message counts from here
     watch();
     return future_;
+  }
+
+  FuturePtr getFutureResult() override {
+    {
+      const std::lock_guard lock(mutex_);
+      if (verdict_) return verdict_;
+      if (completed_ && !exception_) return succeeded();
+      verdict_ = c10::make_intrusive<c10::ivalue::Future>(c10::AnyEnumType::get());
+    }
+    Unwatched::add(c10::intrusive_ptr<Pending>::reclaim_copy(this));
+    if (settled()) complete();
+    return verdict_;
   }
 
  private:
@@ -347,12 +427,17 @@ class Pending final : public Outcome {
     complete();
   }
 
-  // complete ends the future, if there is one.
+  // complete ends the futures, if there are any.
   void complete() {
+    bool verdict_wanted, judges, tells;
     {
       const std::lock_guard lock(mutex_);
-      if (!future_ || std::exchange(told_, true)) return;
+      verdict_wanted = verdict_.defined();
+      judges = verdict_ && !std::exchange(judged_, true), tells = future_ && !std::exchange(told_, true);
     }
+    if (judges) verdict_->markCompleted(verdict(!exception_));
+    if (verdict_wanted) Unwatched::remove(this);
+    if (!tells) return;
     try {
       const c10::OptionalStreamGuard guard(stream_);
       if (exception_) future_->setError(exception_);
@@ -379,8 +464,8 @@ class Pending final : public Outcome {
   bool enqueued_ = false;
 
   bool watch_wanted_ = false, watched_ = false;
-  c10::intrusive_ptr<c10::ivalue::Future> future_;
-  bool settling_ = false, told_ = false;
+  FuturePtr future_, verdict_;
+  bool settling_ = false, told_ = false, judged_ = false;
   // stored_ is set once the thread that settles has nothing left to copy. A later collective may complete from then on, so isCompleted
   // waits for that thread instead of answering false.
   bool stored_ = false;
@@ -435,6 +520,16 @@ class Several final : public c10d::Work {
         for (auto& t : w->result()) tensors.push_back(std::move(t));
       }
       future->markCompleted(c10::IValue(tensors));
+    });
+    return future;
+  }
+  bool hasFutureResult() const { return true; }
+  FuturePtr getFutureResult() override {
+    c10::List<FuturePtr> all(c10::FutureType::create(c10::AnyEnumType::get()));
+    for (const auto& w : works_) all.push_back(w->getFutureResult());
+    auto future = c10::make_intrusive<c10::ivalue::Future>(c10::AnyEnumType::get());
+    c10::collectAll(all)->addCallback([future, all](c10::ivalue::Future&) {
+      future->markCompleted(verdict(std::all_of(all.begin(), all.end(), [](const FuturePtr& f) { return f->value() == verdict(true); })));
     });
     return future;
   }

@@ -38,14 +38,19 @@ Failures
   A rank that fails is restarted up to --max-restarts times and rejoins the world while the others keep running. If all
   ranks have failed, they start a new world. A rank that exits with code 0 is done. If a rank ends for good before the
   world has started, the others are stopped. A rank that could not join because the world ended, or because the
-  rendezvous was lost, is restarted without counting. It is not restarted if the world has ended and another rank is
-  done, because no new world can start then.
+  rendezvous was lost, is restarted without counting. If the other ranks finish before a replacement has joined, it is
+  stopped, and the rank keeps the exit code with which it was lost.
 
   A rank that hangs or is stopped is evicted by the others. If it has a restart left, and no call has returned the
   eviction to its program after --grace, it is killed and restarted.
 
   A program that never calls Boundary cannot admit a replacement. With --restart-all, a failure stops the ranks of all
   nodes and starts them again in a new world, as torchrun does. --max-restarts then counts for the whole job.
+
+Input
+  If the launcher starts in the foreground of a terminal, the ranks share its input, so a debugger works: breakpoint()
+  on one rank, or torch.distributed.breakpoint(). Otherwise they get no input. The others evict a rank that is stopped
+  in a debugger for longer than their timeout.
 
 Signals
   Ctrl-C, SIGTERM and SIGHUP are forwarded to all ranks. Ranks still running after --grace, or after a second Ctrl-C,
@@ -62,7 +67,7 @@ Several hosts
 
 Exit codes (with --nnodes, each launcher reports its own ranks)
   0              every rank exited with 0
-  the rank's     the first rank that failed for good, once all have ended (128 + N for signal N)
+  the rank's     of the ranks that failed for good, the one that the others lost first (128 + N for signal N)
   130, 143, 129  stopped by Ctrl-C, SIGTERM or SIGHUP (128 + N for one of --signals-to-handle)
   127, 126       PROGRAM was not found, or cannot be executed
   2              wrong command line
@@ -159,7 +164,7 @@ func (f *runFlags) run(stdout, stderr io.Writer) (err error) {
 		f.Env = append(f.Env, knob.Witness.Name()+"="+f.witness)
 	}
 	f.Stdout, f.Stderr, f.Invitations, f.Founding = stdout, stderr, probe.Invitations, probe.Founding
-	f.Evicted = probe.Evicted
+	f.Evicted, f.Terminal = probe.Evicted, launch.ForegroundTerminal(os.Stdin)
 	if f.tag {
 		mu := &sync.Mutex{} // shared by stdout and stderr, which may be the same terminal
 		f.Stdout, f.Stderr = lockedWriter{mu, stdout}, lockedWriter{mu, stderr}
@@ -217,7 +222,7 @@ func (f *runFlags) run(stdout, stderr io.Writer) (err error) {
 	}
 	err = l.Wait()
 	if !f.quiet {
-		summary(say, l.Results())
+		summary(say, l.Results(), err)
 	}
 	_ = l.Linger(s.ctx) // a signal ends the wait
 	closeErr := l.Close()
@@ -300,7 +305,7 @@ func howEnded(code int, sig syscall.Signal) string {
 	return fmt.Sprintf("exit code %d", code)
 }
 
-func summary(w io.Writer, results []launch.Result) {
+func summary(w io.Writer, results []launch.Result, outcome error) {
 	for _, r := range results {
 		restarts := fmt.Sprintf("%d restarts", r.Restarts)
 		if r.Restarts == 1 {
@@ -311,6 +316,9 @@ func summary(w io.Writer, results []launch.Result) {
 			how = howEnded(r.Code, r.Signal)
 		}
 		fmt.Fprintf(w, "serry: rank %d: %s, %s, %v\n", r.Rank, how, restarts, r.Duration.Round(time.Millisecond))
+	}
+	if e, ok := errors.AsType[*launch.ExitError](outcome); ok && e.Rank >= 0 && len(results) > 1 {
+		fmt.Fprintf(w, "serry: the first failure: %v\n", e)
 	}
 }
 

@@ -1,5 +1,5 @@
 // Package joinreport lets a rank tell its launcher how its join went, so that the launcher can tell a rank that failed from one
-// whose world or rendezvous went away while it was joining.
+// whose world or rendezvous went away while it was joining. It also says when the rank's last world ended.
 //
 // The report is a file that the launcher creates and names in SERRY_JOIN_REPORT, with one State per line. Unlike a key of the
 // rendezvous, it works when the rendezvous is down, and whatever prefix the program gives its keys. Unlike a pipe, it reaches the
@@ -29,6 +29,13 @@ const (
 // Write appends a state to this process's report, if it has one. Errors are ignored: without a report, the launcher counts every failure
 // against the rank's restarts.
 func Write(s State) {
+	if s == Joined {
+		worlds.Add(1)
+	}
+	write(string(s))
+}
+
+func write(line string) {
 	path, _ := knob.JoinReport.Get()
 	if path == "" {
 		return
@@ -37,7 +44,7 @@ func Write(s State) {
 	if err != nil {
 		return
 	}
-	_, _ = f.WriteString(string(s) + "\n")
+	_, _ = f.WriteString(line + "\n")
 	_ = f.Close()
 }
 

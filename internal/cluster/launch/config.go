@@ -15,6 +15,7 @@ import (
 	"io/fs"
 	"log/slog"
 	"net"
+	"os"
 	"os/exec"
 	"strconv"
 	"strings"
@@ -77,6 +78,10 @@ type Config struct {
 	Stateless   bool          // the ranks may start a new world without proof that the old one has ended (SERRY_STATELESS)
 	FailFast    bool          // when a rank fails with no restart left, stop all ranks instead of letting them continue
 	Grace       time.Duration // the time from a stop signal or an unnoticed eviction to SIGKILL; default DefaultGrace
+
+	// Terminal, if set, is the input of all ranks, as under torchrun. Otherwise they have none. With it, a line that a rank leaves open,
+	// such as a debugger's prompt, is shown too.
+	Terminal *os.File
 
 	// Stdout and Stderr receive the ranks' output in whole lines, each prefixed with its rank. Nil discards the output.
 	Stdout, Stderr io.Writer

@@ -15,13 +15,13 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-// makeReports creates the directory for the join reports. They are needed only if ranks are restarted individually.
+// makeReports creates the directory for the join reports. A round of RestartAll needs none.
 func (l *Launcher) makeReports() {
-	if l.cfg.MaxRestarts == 0 || l.cfg.RestartAll {
+	if l.cfg.RestartAll {
 		return
 	}
 	var err error
-	if l.reports, err = os.MkdirTemp("", "serry-run-"); err != nil {
+	if l.reports, err = os.MkdirTemp("", "serry-run-"); err != nil && l.cfg.MaxRestarts != 0 {
 		l.cfg.Log.Warn("cannot create a temporary directory, so every failed join will cost a restart; set TMPDIR", "err", err)
 	}
 }
@@ -34,7 +34,6 @@ func (l *Launcher) removeReports() {
 
 // resetJoin prepares r for a new process, with an empty report. l.mu is held.
 func (l *Launcher) resetJoin(r *rank) {
-	r.wasMember = r.wasMember || joinreport.Read(r.reportAt) == joinreport.Joined
 	r.reportAt, r.instance, r.orphaned, r.aborted = "", l.instance, false, false
 	if l.reports == "" {
 		return
@@ -113,7 +112,7 @@ func (l *Launcher) checkStore() string {
 		l.nodes.storeReplaced()
 	}
 	for _, r := range l.ranks {
-		if r.state != running {
+		if r.state != running || l.cfg.MaxRestarts == 0 {
 			continue
 		}
 		joining := joinreport.Read(r.reportAt) == joinreport.Joining

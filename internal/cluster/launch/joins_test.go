@@ -112,7 +112,7 @@ func TestLateReplacement(t *testing.T) {
 		}
 		reasons := make(chan string, 1)
 		cfg.OnEvent = func(e launch.Event) {
-			if e.Kind == launch.Stopping {
+			if e.Kind == launch.GaveUp {
 				reasons <- e.Reason
 			}
 		}
@@ -126,7 +126,7 @@ func TestLateReplacement(t *testing.T) {
 			require.Equal(t, []int{l.Pid(2)}, <-asked)
 			continue
 		}
+		require.Contains(t, <-reasons, "before a replacement could join")
 		require.Equal(t, syscall.SIGKILL, exitError(t, l.Wait()).Signal)
-		require.Contains(t, <-reasons, "before the replacement of rank 1 could join")
 	}
 }

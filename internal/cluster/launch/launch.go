@@ -57,7 +57,7 @@ type Launcher struct {
 	events  *events
 	printer *printer
 	logs    []*logFile // indexed by local rank; nil without LogDir
-	reports string     // directory of the ranks' join reports; empty without restarts
+	reports string     // directory of the ranks' join reports; empty with RestartAll
 
 	life    context.Context // ends when the launcher is stopped or closed
 	endLife context.CancelFunc
@@ -69,7 +69,7 @@ type Launcher struct {
 	stopping int        // how often Stop was called
 	stopped  syscall.Signal
 	killer   *time.Timer // kills the remaining ranks after the grace period
-	failed   *ExitError  // the first permanent failure
+	failed   *ExitError  // with RestartAll, the failure that has ended the last round
 	ended    bool        // a rank on any node had ended permanently when the rendezvous was last asked
 	instance string      // the last seen instance of the rendezvous; empty while it is down
 	round    round       // used only with RestartAll
@@ -201,9 +201,6 @@ func (l *Launcher) Start(index int) error {
 		return fmt.Errorf("rank %d is already running", index)
 	}
 	if err := l.begin(r); err != nil {
-		if l.failed == nil {
-			l.failed = &ExitError{Rank: r.index, Code: r.result.Code}
-		}
 		l.rest(r)
 		return err
 	}
@@ -338,14 +335,9 @@ func (l *Launcher) outcome() *ExitError {
 	if l.failed != nil {
 		if r, err := l.rank(l.failed.Rank); err == nil && r.result.Code != 0 {
 			return l.failed
-		} // otherwise the rank was restarted with Start, and then succeeded
-	}
-	for _, r := range l.ranks {
-		if r.result.Code != 0 {
-			return &ExitError{Rank: r.index, Code: r.result.Code, Signal: r.result.Signal}
 		}
 	}
-	return nil
+	return l.firstFailure()
 }
 
 // Results returns the current status of each rank of this host.

@@ -1,6 +1,7 @@
 package launch_test
 
 import (
+	"bufio"
 	"bytes"
 	"context"
 	"encoding/json"
@@ -89,6 +90,11 @@ func rankMain(args []string) int {
 			fmt.Println("child", cmd.Process.Pid)
 		case "report": // as pg.Join does
 			joinreport.Write(joinreport.State(what))
+		case "leave": // as World.Leave does
+			joinreport.WriteEnd(true)
+		case "read":
+			line, _ := bufio.NewReader(os.Stdin).ReadString('\n')
+			fmt.Printf("got %q\n", line)
 		case "vain": // says that it fails for good
 			s, env, err := rendezvous.FromEnv(context.Background(), os.Getenv)
 			if err == nil {

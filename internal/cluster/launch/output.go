@@ -14,7 +14,8 @@ import (
 )
 
 const (
-	longestLine  = 64 << 10 // longer lines are split
+	longestLine  = 64 << 10               // longer lines are split
+	promptAfter  = 100 * time.Millisecond // how long a line stays open before it is taken for a prompt
 	readSize     = 32 << 10
 	drainTime    = 300 * time.Millisecond // how long to wait for more output after a rank's exit, from processes that share its pipe
 	maxDrainTime = 3 * time.Second        // the limit for all of those waits together
@@ -27,11 +28,29 @@ type printer struct {
 	mu     sync.Mutex
 	to     [2]io.Writer // stdout, stderr
 	broken [2]bool
+	open   *stream // its prompt is the last thing that was printed
 }
 
-func (p *printer) print(which int, line []byte) {
+// print writes a stream's line or prompt, of which so many bytes have been shown as a prompt.
+func (p *printer) print(s *stream, text []byte, shown int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if p.open == s {
+		s.tagged = append(s.tagged[:0], text[shown:]...)
+	} else {
+		if p.open != nil {
+			p.write(p.open.which, []byte{'\n'})
+		}
+		s.tagged = append(append(s.tagged[:0], s.tag...), text...)
+	}
+	p.write(s.which, s.tagged)
+	p.open = nil
+	if text[len(text)-1] != '\n' {
+		p.open = s
+	}
+}
+
+func (p *printer) write(which int, line []byte) {
 	if p.broken[which] {
 		return
 	}
@@ -159,6 +178,13 @@ type stream struct {
 	lines       lineWriter
 	ended       atomic.Bool // the rank is dead
 	done        chan struct{}
+
+	printer *printer
+	which   int // 0 is stdout, and 1 is stderr
+	tag     string
+	tagged  []byte // for the printer
+	prompts bool   // an open line is shown
+	shown   int    // the bytes of the open line that have been shown
 }
 
 func newStream(p *printer, which int, tag string, hidden bool, log *logFile) (*stream, error) {
@@ -166,15 +192,13 @@ func newStream(p *printer, which int, tag string, hidden bool, log *logFile) (*s
 	if err != nil {
 		return nil, err
 	}
-	s := &stream{read: r, write: wr, done: make(chan struct{})}
-	var tagged []byte
+	s := &stream{read: r, write: wr, done: make(chan struct{}), printer: p, which: which, tag: tag}
 	s.lines.line = func(line []byte) {
 		log.write(line)
-		if hidden {
-			return
+		if !hidden {
+			p.print(s, line, s.shown)
 		}
-		tagged = append(append(tagged[:0], tag...), line...)
-		p.print(which, tagged)
+		s.shown = 0
 	}
 	return s, nil
 }
@@ -187,6 +211,9 @@ func (s *stream) copy() {
 	buf := make([]byte, readSize)
 	var last time.Time
 	for {
+		if s.prompts {
+			_ = s.read.SetReadDeadline(s.promptDue())
+		}
 		if s.ended.Load() {
 			now := time.Now()
 			if last.IsZero() {
@@ -200,11 +227,27 @@ func (s *stream) copy() {
 		n, err := s.read.Read(buf)
 		_, _ = s.lines.Write(buf[:n])
 		if errors.Is(err, os.ErrDeadlineExceeded) && last.IsZero() {
-			continue // end set that deadline to wake this read; now start draining
+			s.showPrompt()
+			continue // either a prompt is due, or end has set that deadline to wake this read
 		}
 		if err != nil {
 			return
 		}
+	}
+}
+
+// promptDue returns when the open line is to be shown, or the zero time.
+func (s *stream) promptDue() time.Time {
+	if len(s.lines.buf) == s.shown {
+		return time.Time{}
+	}
+	return time.Now().Add(promptAfter)
+}
+
+func (s *stream) showPrompt() {
+	if s.prompts && len(s.lines.buf) > s.shown {
+		s.printer.print(s, s.lines.buf, s.shown)
+		s.shown = len(s.lines.buf)
 	}
 }
 

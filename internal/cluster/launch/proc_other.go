@@ -2,9 +2,15 @@
 
 package launch
 
-import "syscall"
+import (
+	"os"
+	"syscall"
+)
 
-func ownGroup() *syscall.SysProcAttr { return nil }
+// ForegroundTerminal returns nil.
+func ForegroundTerminal(*os.File) *os.File { return nil }
+
+func ownGroup(bool) *syscall.SysProcAttr { return nil }
 
 func (r *rank) signalGroup(syscall.Signal) { _ = r.cmd.Process.Kill() }
 

@@ -39,9 +39,10 @@ type rank struct {
 	instance  string      // the rendezvous instance that its process uses; empty while unknown
 	orphaned  bool        // it was joining when that instance was lost
 	aborted   bool        // the launcher has killed it because it was orphaned
-	wasMember bool        // one of its earlier processes had joined a world
 	rejoins   bool        // its process may only join a running world
-	tooLate   bool        // the launcher has stopped its replacement, because the world had ended
+	lost      *exit       // the end of its last process that had joined a world
+	dismissed bool        // the launcher has given up its replacement
+	failedAt  time.Time   // see exit
 	result    Result      // only Code and Signal are used, for the last exit
 }
 
@@ -70,7 +71,10 @@ func (l *Launcher) begin(r *rank) error {
 	cmd := exec.Command(l.cfg.Command[0], l.cfg.Command[1:]...)
 	l.resetJoin(r)
 	cmd.Env = l.environ(r, restart)
-	cmd.SysProcAttr = ownGroup()
+	cmd.SysProcAttr = ownGroup(l.cfg.Terminal != nil)
+	if l.cfg.Terminal != nil {
+		cmd.Stdin = l.cfg.Terminal
+	}
 	var streams []*stream
 	if l.cfg.Untagged {
 		cmd.Stdout, cmd.Stderr = l.cfg.Stdout, l.cfg.Stderr
@@ -101,7 +105,7 @@ func (l *Launcher) begin(r *rank) error {
 	for _, s := range streams {
 		l.tasks.Go(s.copy)
 	}
-	r.cmd, r.state, r.graceEnds = cmd, running, time.Time{}
+	r.cmd, r.state, r.graceEnds, r.dismissed = cmd, running, time.Time{}, false
 	l.events.emit(Event{Kind: Started, Rank: r.index, Pid: cmd.Process.Pid, Restarts: restart})
 	l.tasks.Go(func() { l.watch(r, cmd, streams) })
 	return nil
@@ -110,7 +114,8 @@ func (l *Launcher) begin(r *rank) error {
 // notStarted records that the rank's process could not be started, and returns the *StartError.
 func (r *rank) notStarted(err error) error {
 	e := startError(fmt.Errorf("rank %d: cannot start: %w", r.index, err))
-	r.result.Code, r.result.Signal, r.verdict = e.Code, 0, verdict{}
+	r.verdict = verdict{}
+	r.record(exit{code: e.Code, at: time.Now()})
 	return e
 }
 
@@ -132,6 +137,7 @@ func (l *Launcher) streams(r *rank) ([]*stream, error) {
 			}
 			return nil, err
 		}
+		s.prompts = l.cfg.Terminal != nil && !hidden
 		streams = append(streams, s)
 	}
 	return streams, nil
@@ -140,6 +146,7 @@ func (l *Launcher) streams(r *rank) ([]*stream, error) {
 // watch waits for a rank's process to exit, and then decides what happens next.
 func (l *Launcher) watch(r *rank, cmd *exec.Cmd, streams []*stream) {
 	err := l.reap(r, cmd)
+	reaped := time.Now()
 	for _, s := range streams {
 		s.end()
 	}
@@ -148,9 +155,7 @@ func (l *Launcher) watch(r *rank, cmd *exec.Cmd, streams []*stream) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	r.ended, r.verdict = time.Now(), verdict
-	if !r.tooLate { // otherwise the rank's result is the failure that took it out of the world
-		r.result.Code, r.result.Signal = code, sig
-	}
+	r.noteExit(exit{code, sig, reaped})
 	l.events.emit(Event{
 		Kind: Exited, Rank: r.index, Pid: cmd.Process.Pid, Restarts: r.starts - 1, Code: code, Signal: sig,
 		Reason: verdict.excuse,
@@ -175,6 +180,8 @@ func (l *Launcher) next(r *rank) {
 		l.rest(r)
 	case l.cfg.RestartAll:
 		l.endInRound(r)
+	case r.dismissed || r.verdict.futile == jobEnded && r.lost != nil:
+		l.giveUpReplacement(r)
 	case r.result.Code == 0:
 		l.restForGood(r)
 	case r.budget.allows(r.verdict, &l.cfg):
@@ -188,9 +195,6 @@ func (l *Launcher) next(r *rank) {
 		r.timer = time.AfterFunc(delay, func() { l.restart(r) })
 	default:
 		l.events.emit(Event{Kind: GaveUp, Rank: r.index, Restarts: r.starts - 1, Code: r.result.Code, Signal: r.result.Signal, Reason: r.verdict.futile})
-		if l.failed == nil {
-			l.failed = &ExitError{Rank: r.index, Code: r.result.Code, Signal: r.result.Signal}
-		}
 		if !l.cfg.FailFast {
 			l.restForGood(r)
 			return
@@ -206,6 +210,7 @@ func (l *Launcher) next(r *rank) {
 			l.lessActive()
 		})
 	}
+	l.dismissLateReplacements()
 }
 
 func (l *Launcher) restart(r *rank) {
@@ -220,8 +225,8 @@ func (l *Launcher) restart(r *rank) {
 	if r.state != waiting {
 		return
 	}
-	if l.stopping > 0 {
-		l.rest(r)
+	if l.stopping > 0 || r.dismissed {
+		l.next(r)
 		return
 	}
 	if err := l.begin(r); err != nil {

@@ -1,9 +1,10 @@
 package launch
 
 import (
-	"fmt"
 	"syscall"
 	"time"
+
+	"github.com/serry-project/serry/internal/cluster/joinreport"
 )
 
 const (
@@ -13,44 +14,46 @@ const (
 	startupPolls = 6
 )
 
-// watchStartup stops all ranks if one has ended permanently while others still wait for it to start the world. They would otherwise wait
-// until their timeout. It returns when done is closed.
+// watchStartup ends the wait for a world that cannot start, because a rank has ended permanently. The others would otherwise wait until
+// their timeout. It returns when done is closed.
 func (l *Launcher) watchStartup(done <-chan struct{}) {
 	tick := time.NewTicker(startupPoll)
 	defer tick.Stop()
-	for polls := 0; polls < startupPolls; {
+	for polls := 0; ; {
 		select {
 		case <-done:
 			return
 		case <-tick.C:
 		}
+		l.dismissIf(func(r *rank) bool {
+			return r.state == running && l.anyResting() && joinreport.Read(r.reportAt) == joinreport.WorldEnded
+		})
 		polls++
 		if !l.startupIsStuck() {
 			polls = 0
 		}
-	}
-	l.stop(syscall.SIGTERM, l.giveUpStartup(), false)
-}
-
-// giveUpStartup marks the replacements that have come too late, and returns why no world can start.
-func (l *Launcher) giveUpStartup() string {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	reason := "a rank ended before it joined, so the world cannot start"
-	for _, r := range l.ranks {
-		if r.state == running && r.wasMember {
-			r.tooLate = true
-			reason = fmt.Sprintf("other ranks ended before the replacement of rank %d could join them", r.index)
+		if polls < startupPolls {
+			continue
+		}
+		polls = 0
+		if !l.dismissIf(func(r *rank) bool { return r.state == running && !r.rejoins }) {
+			l.stop(syscall.SIGTERM, "a rank ended before it joined, so the world cannot start", false)
 		}
 	}
-	return reason
+}
+
+// dismissIf calls dismiss under the lock.
+func (l *Launcher) dismissIf(isLate func(*rank) bool) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.dismiss(isLate)
 }
 
 // founders returns the processes that may be waiting to start a world. A member's replacement that may only
 // rejoin is not among them: it waits for a Boundary, or finds by itself that its world has ended. l.mu is held.
 func (l *Launcher) founders() (pids []int) {
 	for _, r := range l.ranks {
-		replaces := r.wasMember && r.rejoins
+		replaces := r.lost != nil && r.rejoins
 		if pid := r.pid(); pid != 0 && !replaces {
 			pids = append(pids, pid)
 		}

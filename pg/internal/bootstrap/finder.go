@@ -12,6 +12,7 @@ import (
 
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/cluster/joinreport"
 	"github.com/serry-project/serry/internal/cluster/scheduler"
 	"github.com/serry-project/serry/pg/internal/errs"
 	"github.com/serry-project/serry/rendezvous"
@@ -276,6 +277,7 @@ func (f *Finder) Decline(why string) {
 // or if this one may propose it. A process with Config.Rejoin may not propose, so it first waits long enough for other processes to do so.
 // Otherwise After returns the error gone.
 func (f *Finder) After(ctx context.Context, t *Target, gone error) error {
+	joinreport.AwaitFinishers(ctx)
 	st := f.store
 	if st == nil {
 		return gone

@@ -17,7 +17,7 @@ from typing import Any, Literal
 import serry
 import torch
 import torch.distributed as dist
-from serry._compiler import not_compiled
+from serry._tracing import hidden
 from serry.ep import _abi, _checks, _eager, _padded, _replay, _world
 from serry.ep._errors import Deadlock, reason
 from serry.ep._lane_steps import LaneHandle
@@ -146,7 +146,6 @@ class Session:
         handle.session, handle.native = self, step
         return received, counts, handle, event, hook
 
-    @not_compiled
     def dispatch(
         self, x: Any, topk_idx: Any, sizes: Sizes, options: _padded.Options, later: bool, after: OnLoss, fields: int, on_host: Any = None
     ) -> Dispatched:
@@ -173,7 +172,6 @@ class Session:
 
         return received, counts, handle, event, _now_or_later(hook, later)
 
-    @not_compiled
     def combine(self, results: _padded.Results, after: OnLoss) -> Combined:
         """Runs an eager combine."""
         native = results.handle.native
@@ -201,6 +199,7 @@ class Session:
             after(self, lost)
 
 
+@hidden
 def combine_buffer(handle: Any) -> torch.Tensor:
     """Returns memory for the experts' results, which combine takes with zero_copy=True."""
     if isinstance(handle, _replay.Dispatch | LaneHandle):

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from serry import _graphs
+from serry._tracing import public
 from serry.ep import EventOverlap, _checks, _eager, _kernels, _lane_steps, _lanes, _low_latency, _padded, _replay, _world
 from serry.ep._padded import Hook
 from serry.errors import ranks_of
@@ -33,6 +34,7 @@ def _until(condition: Callable[[], bool], seconds: float) -> bool:
     return met
 
 
+@public("mooncake.ep.Buffer")
 class StoreBuffer:
     """A buffer whose ranks are those that are connected and not masked.
 

@@ -11,6 +11,7 @@ from typing import Any
 import serry
 import torch
 from serry import _graphs
+from serry._tracing import public
 from serry.ep import EventOverlap, _checks, _elastic, _kernels, _worst_case
 
 from ._ep_pool import Pool
@@ -26,6 +27,7 @@ class EPHandle(_elastic.EPHandle):
     _session: Session
 
 
+@public("mooncake.ep.ElasticBuffer")
 class ElasticBuffer(_elastic.Elastic):
     """Dispatch and combine with one row for each token and rank, or for each token and expert. Tuning arguments have no effect."""
 
@@ -97,7 +99,8 @@ class ElasticBuffer(_elastic.Elastic):
     ) -> tuple[Any, torch.Tensor | None, torch.Tensor | None, EPHandle, EventOverlap]:
         """Returns (recv_x, recv_topk_idx, recv_topk_weights, handle, event), with exactly the rows that have arrived.
 
-        In a CUDA graph they have room for the worst case, which needs num_experts and num_max_tokens_per_rank.
+        They have room for the worst case in a CUDA graph, and with do_cpu_sync=False if SERRY_EP_FIXED_SHAPES is on. That needs
+        num_experts and num_max_tokens_per_rank.
         """
         limit, align = num_max_tokens_per_rank or self.num_max_tokens_per_rank, expert_alignment or 1
         if _graphs.capturing(x):
@@ -112,6 +115,7 @@ class ElasticBuffer(_elastic.Elastic):
             return received, handle.recv_topk_idx, None, handle, event
         try:
             sent = _checks.topk_idx(topk_idx, "tokens").clone()  # the handle keeps them, and the caller may change its own
+            fixed = self._fixed_rows(buffer, sent, num_experts, limit, align, bool(do_expand), do_cpu_sync)
             limit = limit or max(len(sent), 1)
             if len(sent) > _checks.number("num_max_tokens_per_rank", limit, 1):
                 raise ValueError(f"x has too many tokens: {len(sent)}, but num_max_tokens_per_rank is {limit}")
@@ -119,7 +123,7 @@ class ElasticBuffer(_elastic.Elastic):
                 num_experts = int(sent.max()) + 1  # as in Mooncake; the step fails unless all ranks find the same
         except ValueError as error:
             buffer._refuse(error)
-        received, weights, shared = self._dispatch(buffer, x, sent, topk_weights, num_experts, limit, align, bool(do_expand), False)
+        received, weights, shared = self._dispatch(buffer, x, sent, topk_weights, num_experts, limit, align, bool(do_expand), False, fixed)
         made, counts = EPHandle(**vars(shared)), shared.num_recv_tokens_per_expert_list
         made.native_handle, made._session, made.dst_buffer_slot_idx = made.native, session, None
         made.num_recv_tokens_per_expert_list = counts if do_cpu_sync or do_cpu_sync is None else []

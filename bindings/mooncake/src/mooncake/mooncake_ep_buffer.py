@@ -9,6 +9,7 @@ import functools
 from typing import Any
 
 import torch
+from serry._tracing import public
 from serry.ep import EventOverlap, _checks, _eager, _lane_steps, _low_latency, _padded, _replay
 from serry.ep._padded import Hook
 
@@ -20,6 +21,7 @@ from ._group import Group, bits
 __all__ = ["Buffer", "EventOverlap"]
 
 
+@public("mooncake.ep.Buffer")
 class Buffer:
     """Dispatch and combine over a process group. Rank r holds the r-th share of the experts. Only steps in kernels use the size."""
 
@@ -134,7 +136,8 @@ class Buffer:
             except ValueError as error:
                 return self._session().refuse(error, return_recv_hook, options.use_fp8)
             session, ids = self._session_for(mask, timeout, topk_idx)
-            return session.dispatch(x, topk_idx, sizes(), options, return_recv_hook, functools.partial(_record, self._pool, active_ranks), 5, ids)
+            record = functools.partial(_record, self._pool, active_ranks)
+            return session.dispatch(x, topk_idx, sizes(), options, return_recv_hook, record, 5, ids)
 
         if self._pool.lanes is not None and self._pool.follow(self.group) is not self._world:
             self._start_over()

@@ -28,6 +28,9 @@ def weak(tensor: torch.Tensor) -> torch.Tensor:
 def view(address: int, dtype: torch.dtype, shape: tuple[int, ...], owner: object) -> torch.Tensor:
     """A tensor over the library's host memory, which keeps owner alive until it is dropped or its storage is resized."""
 
+def in_span(name: str, group: str, description: str, rank: int, size: int, sequence: int, function: Callable[[], Any]) -> Any:
+    """Calls a function in the span "serry:name" of torch's profiler."""
+
 def allocator() -> int:
     """The address of a serry_gpu_allocator that takes its memory from torch."""
 
@@ -104,6 +107,10 @@ class Backend(_C10dBackend):
     def mark_sharded(self) -> None: ...
     @property
     def settings(self) -> Settings: ...
+    @property
+    def labels(self) -> tuple[str, str]: ...
+    @property
+    def entry(self) -> int: ...
     @property
     def is_subgroup(self) -> bool: ...
     @property

@@ -7,6 +7,7 @@ from typing import Any
 import serry.ep
 import torch
 from serry import _graphs
+from serry._tracing import public
 from serry.ep import _abi, _checks, _kernels, _tables, _worst_case
 from serry.ep._elastic import Elastic
 from serry.ep._elastic import EPHandle as EPHandle
@@ -29,6 +30,7 @@ class _Steps(serry.ep.Buffer):
     _lends = False
 
 
+@public("deep_ep.ElasticBuffer")
 class ElasticBuffer(Elastic):
     """Dispatch and combine with one row for each token and rank, or for each token and expert.
 
@@ -96,8 +98,8 @@ class ElasticBuffer(Elastic):
     ) -> tuple[Any, torch.Tensor | None, torch.Tensor | None, EPHandle, EventOverlap]:
         """Returns (recv_x, recv_topk_idx, recv_topk_weights, handle, event).
 
-        Whatever do_cpu_sync and do_zero_padding say, these have exactly the rows that have arrived, and padding is zero. In a CUDA
-        graph they have room for the worst case.
+        These have exactly the rows that have arrived, and padding is zero, whatever do_zero_padding says. They have room for the
+        worst case in a CUDA graph, and with do_cpu_sync=False if SERRY_EP_FIXED_SHAPES is on.
         """
         buffer, stats = self._buffer, cumulative_local_expert_recv_stats
         _kernels.wait_for(previous_event)
@@ -114,6 +116,8 @@ class ElasticBuffer(Elastic):
             if handle is None:
                 ids, experts = _checks.topk_idx(topk_idx, "tokens"), buffer._experts(num_experts)
                 limit = _checks.token_limit(limit, len(ids), self.num_ranks)
+                align = 1 if expert_alignment is None else expert_alignment
+                fixed = self._fixed_rows(buffer, ids, experts, limit, align, expand, do_cpu_sync)
             else:
                 _check_reuse(handle, do_expand, num_experts, expert_alignment, num_max_tokens_per_rank)
                 ids, experts = handle.topk_idx, handle.num_experts
@@ -122,8 +126,8 @@ class ElasticBuffer(Elastic):
         except ValueError as error:
             buffer._refuse(error)
         if handle is None:
-            align = 1 if expert_alignment is None else expert_alignment
-            received, weights, handle = self._dispatch(buffer, x, topk_idx, topk_weights, experts, limit, align, expand, do_handle_copy)
+            routing = experts, limit, align, expand, do_handle_copy, fixed
+            received, weights, handle = self._dispatch(buffer, x, topk_idx, topk_weights, *routing)
         else:
             received, _, weights, *_ = buffer.dispatch(x, handle.native, topk_idx=topk_idx, topk_weights=topk_weights)
         if stats is not None:
@@ -191,7 +195,7 @@ def _laid_out(received: Any, column_major: bool) -> Any:
 def _reduced_on_this_rank(x: Any, handle: EPHandle) -> Any:
     """Rounds as DeepEP does with allow_multiple_reduction: a token's last row gets the sum of its rows here, and the others zero."""
     try:
-        rows = _checks.results("x", x, handle.native._rows, handle.topk_idx.device)
+        rows = _checks.results("x", x, (worst,) if (worst := handle.native._worst_rows) else handle.native._rows, handle.topk_idx.device)
     except ValueError:
         return x  # to be refused on all ranks
     # The indexes are made on the host, because each search on a GPU would wait for its stream.

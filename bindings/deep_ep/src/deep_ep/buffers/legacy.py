@@ -10,6 +10,7 @@ from typing import Any
 import serry.ep
 import torch
 from serry import _graphs
+from serry._tracing import public
 from serry.ep import _abi, _checks, _kernels
 from serry.ep._lane_steps import LaneHandle
 from serry.ep._padded import PaddedHandle
@@ -53,6 +54,7 @@ def _native(handle: Any) -> Any:
     return handle.native if isinstance(handle, Handle | LowLatencyHandle) else handle
 
 
+@public("deep_ep.Buffer")
 class Buffer(serry.ep.Buffer):
     """Dispatch and combine over a process group. With enable_shrink, a lost rank is masked, and raises nothing."""
 

@@ -13,13 +13,15 @@ import torch
 from torch.distributed import DistBackendError
 
 from .. import _loader
+from .._tracing import public
 from ..errors import ranks_of
 from . import _abi, _checks, _gradients, _world
-from ._channel import Channel, Settings, Shape, State
+from ._channel import Channel, Settings, Shape
 from ._errors import reason
 from ._kernels import KernelSettings
 from ._lane_setup import LaneSetup
 from ._lanes import Lanes, gpu_in_use, warn
+from ._step import State
 
 Policy = Literal["fail", "rerun", "drop", "renormalise", "renormalize"]
 
@@ -28,6 +30,7 @@ _POLICIES = {"fail": _abi.FAIL, "rerun": _abi.RERUN, "drop": _abi.CONTINUE, "ren
 _out_of_step: set[int] = set()  # groups in which this process, a replacement, has failed to take over a buffer
 
 
+@public("serry.ep.Buffer")
 class BufferBase(KernelSettings, LaneSetup):
     """The part of :class:`Buffer` that does not move rows."""
 
@@ -62,6 +65,9 @@ class BufferBase(KernelSettings, LaneSetup):
             raise RuntimeError("serry.ep: this replacement could not take over an earlier buffer of the group: restart the process")
         gpu_bytes = sum(min(max(int(n or 0), 0), 1 << 62) for n in (num_nvl_bytes, num_rdma_bytes))
         self._channel = Channel(backend, own_world, self._lends, _world.stopping(group), gpu_bytes)
+        if own_world:
+            named = group or torch.distributed.group.WORLD
+            self._channel.group = self._channel.group._replace(name=named.group_name, description=named.group_desc)
         self.group, self.rank, self.group_size = group, int(backend.rank()), int(backend.ranks)
         self.num_nvl_bytes, self.num_rdma_bytes, self.low_latency_mode = num_nvl_bytes, num_rdma_bytes, low_latency_mode
         self.on_failure = on_failure or ("drop" if enable_shrink else "fail")
@@ -117,7 +123,7 @@ class BufferBase(KernelSettings, LaneSetup):
         channel = Channel(rejoin(old.backend), old.own_world, old.lends, old.stops, old.gpu_bytes)
         lanes = None if old.link is None else self._lanes
         old.drop()
-        self._channel = channel
+        self._channel, channel.group = channel, old.group
         channel.configure(settings._replace(placement=None, replicas=self._first_replicas))
         self._inherit(lanes, explicit_experts=False)
         channel.set_timeout(old.timeout)

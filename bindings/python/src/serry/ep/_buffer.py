@@ -10,7 +10,7 @@ from typing import Any, TypeAlias, cast
 import torch
 
 from .. import _graphs
-from .._compiler import not_compiled
+from .._tracing import in_span, public
 from . import _abi, _autograd, _checks, _eager, _lane_steps, _low_latency, _padded, _replay, _rows, _worst_case
 from ._abi import pointer
 from ._base import BufferBase
@@ -25,6 +25,7 @@ Tokens: TypeAlias = torch.Tensor | tuple[torch.Tensor, torch.Tensor]
 """Rows, or rows of a one-byte type with their scales."""
 
 
+@public("serry.ep.Buffer")
 class Buffer(BufferBase):
     """Dispatch and combine over a process group. All ranks make the same calls in the same order, from one thread at a time.
 
@@ -53,7 +54,6 @@ class Buffer(BufferBase):
 
     # One row for each token and rank, or for each token and expert.
 
-    @not_compiled
     def get_dispatch_layout(
         self,
         topk_idx: torch.Tensor,
@@ -86,7 +86,6 @@ class Buffer(BufferBase):
         per_rank, per_expert, in_rank = _abi.upload(topk_idx.device, per_rank, per_expert, in_rank)
         return per_rank, None, per_expert, in_rank, event_after(in_rank)
 
-    @not_compiled
     def dispatch(
         self,
         x: Tokens,
@@ -215,7 +214,6 @@ class Buffer(BufferBase):
         received, _, row_weights = self._received(handle, rows, weights)
         return received, None, row_weights, None, handle, event_after(rows)
 
-    @not_compiled
     def combine(
         self,
         x: torch.Tensor,
@@ -273,7 +271,6 @@ class Buffer(BufferBase):
 
     # A block of fixed size for each expert.
 
-    @not_compiled
     def low_latency_dispatch(
         self,
         x: torch.Tensor,
@@ -358,7 +355,6 @@ class Buffer(BufferBase):
         step = before_combine(self._channel, handle, padded=True)._combining_step()
         return step.results((*handle._rows, step.shape.hidden))
 
-    @not_compiled
     def low_latency_combine(
         self,
         x: torch.Tensor,
@@ -400,7 +396,6 @@ class Buffer(BufferBase):
 
     # A whole step.
 
-    @not_compiled
     def run(
         self,
         x: torch.Tensor,
@@ -446,7 +441,8 @@ class Buffer(BufferBase):
         if _autograd.wanted(rows):
             received = _autograd.dispatched(handle, rows, None, received, None)[0]
         try:
-            results = experts(received, _abi.integers(got.counts, got.local_experts))
+            counts = _abi.integers(got.counts, got.local_experts)
+            results = in_span("experts", step.place, lambda: experts(received, counts)) if step.place else experts(received, counts)
         except BaseException as error:
             if is_interrupt(error):
                 step.interrupt()

@@ -4,33 +4,32 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import enum
 import functools
 import math
 import os
 import sys
 import warnings
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch.distributed import DistBackendError
 
 from .. import _graphs, _native
+from .._tracing import Group, in_span, profiling
 from ..errors import Evicted, RankLost
 from . import _abi, _checks
-from ._abi import Owned, pointer
+from ._abi import pointer
 from ._errors import Reason, Rerun, StepFailed, detached, exception, reason, report
 from ._gradients import Unreduced
 from ._lanes import Link
-from ._outcome import Outcome
+from ._step import SKIPPED, ProfiledStep, State, Step, c_text
 from ._sums import SumMemory
 
 #: How many steps the library has in flight.
 _DEPTH = 4
 
-_SKIPPED = b"it skipped this combine and went on to a later step: all ranks must combine their handles in the same order"
 
 #: Channels that the next dispatch of any buffer closes.
 _dropped_in_capture: list[Channel] = []
@@ -83,13 +82,6 @@ Layers = dict[tuple[Shape, bool], int]
 """The serry_ep for each shape, strict or not."""
 
 
-class State(enum.IntEnum):
-    SENT = 0
-    RECEIVED = 1
-    COMBINING = 2
-    OVER = 3
-
-
 class Channel:
     """A serry_ep, with one derived layer for each shape."""
 
@@ -117,6 +109,9 @@ class Channel:
         self.steps: list[Step] = []
         """Those that are not over, oldest first."""
         self.started = 0
+        name, description = backend.labels
+        self.group = Group(name, description, int(backend.rank()), int(backend.ranks))
+        self._entry = self._before_entry = 0  # the last admission, and started at that time
         self.sums = SumMemory()
         self._error, self.started_combine, self._replayed = _abi.Error(), ctypes.c_int32(), ctypes.c_uint64()
         self._stream_of = _native.load().stream_of
@@ -244,6 +239,20 @@ class Channel:
         self.call(self.library.serry_ep_describe, self.layer(Shape(experts=experts)), info, ids, experts)
         return ids[: info.local_experts]
 
+    def _place(self) -> tuple[Group, int]:
+        """Returns that of the next step. A joiner cannot know how far the others have counted, so all begin anew where it enters."""
+        before = self._before_entry if self.backend.entry == self._entry else self.started
+        return self.group._replace(size=int(self.backend.ranks)), self.started - before + 1
+
+    def _begin(self, name: str, function: Any, *arguments: Any) -> tuple[Any, Callable[..., Step]]:
+        """Calls the function that begins a step. It returns its result, and the class of the step."""
+        if (entry := self.backend.entry) != self._entry:
+            self._entry, self._before_entry = entry, self.started
+        if not profiling():
+            return function(*arguments), Step
+        place = self._place()
+        return in_span(name, place, lambda: function(*arguments)), functools.partial(ProfiledStep, place)
+
     def start(self, shape: Shape, batch: _abi.Batch) -> Step:
         """Dispatches a batch. It waits for no peer, unless it must end the oldest step to make room."""
         self._make_room()
@@ -252,7 +261,8 @@ class Channel:
                 self.prepare(shape.device)
             self.follow(shape.device)
         layer = self._base if batch.invalid else self.layer(shape)
-        return Step(self, self.make(self.library.serry_ep_dispatch, layer, batch), shape, batch.tokens)
+        handle, kind = self._begin("dispatch_send", self.make, self.library.serry_ep_dispatch, layer, batch)
+        return kind(self, handle, shape, batch.tokens)
 
     def replay(self, shape: Shape, batch: _abi.Batch, result: _abi.Result) -> Step:
         """Is start and Step.receive for a break in a graph, in one call of the library."""
@@ -265,10 +275,10 @@ class Channel:
             layer = self.layer(shape)
         except ValueError as error:
             self.refuse(reason(error))
-        failed = self.library.serry_ep_replay_dispatch(layer, batch, self._replayed, result, self._error)
+        failed, kind = self._begin("dispatch", self.library.serry_ep_replay_dispatch, layer, batch, self._replayed, result, self._error)
         if not self._replayed.value:
             raise self._exception()
-        step = Step(self, self._replayed.value, shape, batch.tokens)
+        step = kind(self, self._replayed.value, shape, batch.tokens)
         if failed:
             step.receive()  # raises the same error, and ends the step
         step.state, step.arrived, self.dispatch_ranks = State.RECEIVED, True, result.active
@@ -302,12 +312,12 @@ class Channel:
     def refuse(self, why: str) -> NoReturn:
         """Takes the place of a dispatch: the step fails on all ranks."""
         with contextlib.suppress(RankLost):
-            self.start(Shape(), _abi.Batch(invalid=_text(why))).receive()
+            self.start(Shape(), _abi.Batch(invalid=c_text(why))).receive()
         raise self.failure(why, Reason.INPUT)
 
     def refuse_later(self, why: str) -> Step:
         """Takes the place of a dispatch with a hook. The hook raises, as on the other ranks, so that all start the same steps."""
-        step = self.start(Shape(_abi.PADDED), _abi.Batch(invalid=_text(why)))
+        step = self.start(Shape(_abi.PADDED), _abi.Batch(invalid=c_text(why)))
         step.pending = step.receive
         return step
 
@@ -326,7 +336,7 @@ class Channel:
     def uncombined(self) -> list[Step]:
         return [step for step in self.steps if step.state < State.COMBINING]
 
-    def retire(self, before: Step | None = None, why: bytes = _SKIPPED) -> None:
+    def retire(self, before: Step | None = None, why: bytes = SKIPPED) -> None:
         """Ends the steps that wait for a combine, up to one of them, so that a later one can be combined.
 
         It raises if another rank has combined one of them: that rank's call fails, and it may never combine the later one.
@@ -375,200 +385,3 @@ class Channel:
             self.close()
 
     __del__ = drop
-
-
-class Step:
-    """A serry_ep_step. After an error it is over, and each of its calls raises that error again."""
-
-    def __init__(self, channel: Channel, handle: int, shape: Shape, tokens: int) -> None:
-        self.channel, self.handle, self.shape, self.tokens = channel, handle, shape, tokens
-        self.number, self.state = channel.started, State.SENT
-        self.arrived = self.combined = self.has_results = False
-        self.lends = channel.lends
-        self._results: int | None = None  # the address that results has returned
-        self.on_gpu = shape.device != _abi.CPU
-        self.orphaned = False
-        """Another step has failed because of this rank, and the others may have gone further before they learned of it."""
-        self.destination: object = None
-        """The GPU tensors that the dispatch writes, until it has ended."""
-        self._results_on_gpu: torch.Tensor | None = None
-        self.error: BaseException | None = None
-        self.pending: Callable[[], None] | None = None
-        """Completes the half that has been started."""
-        channel.steps.append(self)
-        channel.started += 1
-
-    @functools.cached_property
-    def rows(self) -> _abi.Rows:
-        """Its pointers are valid until the step is over."""
-        return _abi.Rows()
-
-    def _call(self, function: Any, *arguments: Any) -> None:
-        if self.error is not None:
-            raise detached(self.error)
-        try:
-            if self.on_gpu:
-                self.channel.follow(self.shape.device)
-            self.channel.call(function, self.handle, *arguments)
-        except (DistBackendError, ValueError) as error:
-            self.error = detached(error)
-            self.abandon(str(error))
-            raise
-        except BaseException:
-            self.interrupt()
-            raise
-
-    def interrupt(self) -> None:
-        """Gives the step up on this rank alone. The others see a loss if it ends, and StepFailed if it dispatches again."""
-        self.error = self.channel.failure("it was interrupted", Reason.FAILED)
-        if self.state == State.COMBINING:
-            self._release()
-
-    def _own(self, function: Any, free: Any, *arguments: Any) -> Owned:
-        made = ctypes.c_uint64()
-        self._call(function, *arguments, made)
-        return Owned(made.value, free)
-
-    def keep(self, address: int | None) -> Owned | None:
-        """Makes the received rows, or the memory for the results, outlast the step. On a GPU their tensors do that by themselves."""
-        library = self.channel.library
-        return self._own(library.serry_ep_keep_rows, library.serry_ep_free_rows, address) if address and not self.on_gpu else None
-
-    def routing(self) -> Owned:
-        return self._own(self.channel.library.serry_ep_keep_routing, self.channel.library.serry_ep_free_routing)
-
-    def reserve(self) -> None:
-        """Sets rows.x and rows.scales ahead of receive."""
-        self._call(self.channel.library.serry_ep_reserve, self.rows)
-
-    def receive(self) -> None:
-        try:
-            self._call(self.channel.library.serry_ep_receive, self.rows)
-            self.state, self.destination = State.RECEIVED, None
-            if not self.rows.rows:
-                self._call(self.channel.library.serry_ep_check)
-        except StepFailed as error:
-            if error.rank == self.channel.backend.rank():
-                self.channel.orphan()
-            raise
-        self.arrived, self.channel.dispatch_ranks = True, self.rows.active
-
-    def arrive(self) -> None:
-        """Is the hook of the dispatch. It leaves an error of the combine to that one's hook, where the other ranks get it."""
-        if not self.arrived:
-            self.complete()
-
-    def results(self, shape: tuple[int, ...]) -> torch.Tensor:
-        """Returns memory for the experts' results. On the host, combine does not copy it."""
-        if self.on_gpu:
-            if self._results_on_gpu is None:
-                self.has_results, self._results_on_gpu = True, torch.empty(shape, dtype=self.shape.dtype, device=self.shape.device)
-            return self._results_on_gpu
-        address = ctypes.c_void_p()
-        self._call(self.channel.library.serry_ep_output_rows, address)
-        self.has_results, self._results = True, address.value
-        return _abi.view(address.value, self.shape.dtype, shape, self.keep(address.value), self.shape.device)
-
-    def combine(
-        self,
-        y: torch.Tensor,
-        weights: torch.Tensor | None,
-        skip: torch.Tensor | None = None,
-        biases: Sequence[torch.Tensor] = (),
-        ids: torch.Tensor | None = None,
-        sums: torch.Tensor | None = None,
-        differentiated: bool = False,
-        unsummed: bool = False,
-    ) -> bool:
-        """Publishes the results. The earlier steps that have no combine yet are ended without one.
-
-        skip is bool [tokens, top_k] on the host. The biases must live until the result. If ids are given and are not those of the
-        dispatch, nothing is published, and the result is False. sums is the argument of result, if it may be written from now on.
-        differentiated tells the other ranks that the combine is in this rank's graph. With unsummed, result gets a row for each choice.
-        """
-        if self.channel.steps[:1] != [self]:
-            self.channel.retire(before=self)
-        copy = not self.lends and pointer(y) in (self.rows.x, self._results)
-        early = pointer(sums) if self.on_gpu else None
-        special = copy or early or biases or differentiated or unsummed or skip is not None
-        if special or y.dtype != self.shape.dtype or y.shape[-1] != self.shape.hidden:
-            options = _abi.CombineOptions(dtype=_abi.DTYPES[y.dtype], hidden=y.shape[-1], copy=copy, skip=pointer(skip), sums=early)
-            options.bias, options.mark, options.unsummed = tuple(map(pointer, biases)), differentiated, unsummed
-            self._call(self.channel.library.serry_ep_prepare_combine, options)
-        started = self.channel.started_combine
-        self._call(self.channel.library.serry_ep_combine_if_routed, pointer(y), pointer(weights), pointer(ids), started)
-        if started.value:
-            self.state, self.combined = State.COMBINING, True
-        return bool(started.value)
-
-    def result(self, out: torch.Tensor) -> Outcome:
-        outcome = Outcome(self.tokens, self.shape.top_k, self.shape.device)
-        self._call(self.channel.library.serry_ep_result, outcome.output(out), outcome.result)
-        self._release()
-        return outcome
-
-    def replay_combine(self, combine: _abi.ReplayedCombine, result: _abi.Result) -> bool:
-        """Is combine and result for a break in a graph, in one call of the library. It reports whether the ids were those dispatched."""
-        channel = self.channel
-        if channel.steps[0] is not self:
-            channel.retire(before=self)
-        self._call(channel.library.serry_ep_replay_combine, combine, result)
-        if not combine.started:
-            return False
-        self.state, self.combined = State.OVER, True
-        channel.steps.remove(self)
-        return True
-
-    def complete(self) -> None:
-        """Waits for the half that has been started. It may be called more than once."""
-        pending, self.pending = self.pending, None
-        if pending is not None:
-            pending()
-        if self.error is not None:
-            raise detached(self.error)
-
-    def retire(self, why: bytes = _SKIPPED) -> StepFailed | None:
-        """Ends the step, and keeps its error for the caller of its hook or handle. Returns an error if not all ranks skip its combine."""
-        with contextlib.suppress(StepFailed, RankLost):
-            self.complete()
-        try:
-            error = self.channel.skip_combine(self.handle, why) if self.state < State.COMBINING else None
-        finally:
-            self._release()
-        if self.orphaned or not isinstance(error, StepFailed):
-            return None  # a failure of the group shows in the next call
-        self.error = error
-        return error
-
-    def refuse(self, error: ValueError) -> NoReturn:
-        """Takes the place of a combine with this step's handle, which may have had one before."""
-        if self.state != State.RECEIVED:
-            self.channel.refuse(reason(error))
-        self.channel.retire(before=self)
-        self.fail(reason(error))
-
-    def fail(self, why: str) -> NoReturn:
-        """Takes the place of a combine: the step fails on all ranks."""
-        self.error = error = self.channel.failure(why, Reason.FAILED)
-        error.on_all_ranks = self.abandon(why)
-        raise detached(self.error)
-
-    def abandon(self, why: str) -> bool:
-        """Ends the step without a combine, and returns whether all ranks have. Ranks that combine it get StepFailed."""
-        outcome = _abi.Error()  # a failure of the group shows in the next call
-        if self.state < State.COMBINING:
-            self.channel.library.serry_ep_fail(self.handle, _text(why), outcome)
-        self._release()
-        _native.load().raise_interruption()
-        return bool(outcome.on_all_ranks)
-
-    def _release(self) -> None:
-        if self.state != State.OVER:
-            self.state = State.OVER
-            self.channel.steps.remove(self)
-            self.channel.library.serry_ep_release(self.handle)
-            self.pending = self.destination = self._results_on_gpu = None  # only now has the library stopped using their memory
-
-
-def _text(why: str) -> bytes:
-    return why.encode(errors="replace").replace(b"\0", b" ") or b"no reason given"

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
+from _serry_plugin import variables
 
 from . import _abi, _checks, _tables, _worst_case
 from ._buffer import Buffer
@@ -51,17 +52,34 @@ class Elastic:
     def __init__(self, group: Any, rank: int, ranks: int, num_bytes: int | None, max_tokens: int, hidden: int, fp8: bool) -> None:
         self.group, self.rank_idx, self.num_ranks, self.num_max_tokens_per_rank = group, rank, ranks, max_tokens
         self.num_bytes = num_bytes or self.get_buffer_size_hint(group, max_tokens, hidden, 0, fp8)
+        self._fixed_shapes = variables.switch("SERRY_EP_FIXED_SHAPES")
         self.num_scaleout_ranks, self.scaleout_rank_idx, self.num_scaleup_ranks, self.scaleup_rank_idx = 1, 0, ranks, rank
 
+    def _worst_rows(self, limit: int, top_k: int, local: int, align: int, expand: bool) -> int:
+        """Returns the most rows that can arrive, if no token names an expert twice."""
+        tokens = self.num_ranks * limit
+        return tokens * min(top_k, local) + local * (align - 1) if expand else tokens
+
+    def _fixed_rows(self, buffer: Buffer, ids: Any, experts: Any, limit: int, align: Any, expand: bool, cpu_sync: bool | None) -> int:
+        """Returns the rows of a dispatch with fixed shapes, or 0 if it gives exactly those that arrive. It raises ValueError."""
+        if cpu_sync or cpu_sync is None or not self._fixed_shapes:
+            return 0
+        limit = _checks.number("with do_cpu_sync=False, num_max_tokens_per_rank", limit, 1)
+        align = _checks.number("expert_alignment", align, 1, 1 << 20)
+        rows = max(self._worst_rows(limit, ids.shape[1], len(buffer.local_experts(experts)), align, expand), 1)
+        return -(-rows // align) * align if expand else rows
+
     def _dispatch(
-        self, buffer: Buffer, x: Any, ids: Any, weights: Any, experts: Any, limit: int, align: int, expand: bool, copy_ids: bool
+        self, buffer: Buffer, x: Any, ids: Any, weights: Any, experts: Any, limit: int, align: int, expand: bool, copy_ids: bool, fixed: int
     ) -> tuple[Any, torch.Tensor | None, EPHandle]:
-        """Runs a dispatch with a new routing. It returns the rows, their weights and the handle."""
-        received, local_ids, weights, counts, native, _ = buffer.dispatch(
-            x, topk_idx=ids, topk_weights=weights, expert_alignment=align, num_experts=experts, do_expand=expand
+        """Runs a dispatch with a new routing. It returns the rows, their weights and the handle. fixed comes from _fixed_rows."""
+        received, local_ids, weights, _, native, _ = buffer.dispatch(
+            x, topk_idx=ids, topk_weights=weights, expert_alignment=align, num_worst_tokens=fixed, num_experts=experts, do_expand=expand
         )
-        assert counts is not None
+        counts = [-(-n // align) * align for n in native._counts]
         sources, metadata = _tables.source_metadata(native._describe(native._step), limit, ids.shape[1], expand)
+        if fixed:
+            metadata = torch.cat([metadata, metadata.new_full((self.num_ranks * limit - len(metadata), metadata.shape[1]), -1)])
         per_rank, per_expert, unaligned, metadata = _abi.upload(
             ids.device,
             _tables.rank_prefix(sources, self.num_ranks),
@@ -71,15 +89,15 @@ class Elastic:
         )
         ids, no_slots = native.topk_idx if copy_ids else ids, torch.empty(0, dtype=torch.int32, device=ids.device)
         tables = counts, per_rank, per_expert, unaligned, metadata, no_slots
-        return received, weights, EPHandle(expand, experts, align, limit, 0, ids, len(metadata), sum(counts), *tables, native, local_ids)
+        sizes = len(metadata), fixed if fixed and expand else sum(counts)
+        return received, weights, EPHandle(expand, experts, align, limit, 0, ids, *sizes, *tables, native, local_ids)
 
     def _capture(self, x: Any, ids: Any, weights: Any, experts: int, local: int, limit: int, align: int, expand: bool) -> tuple[Any, ...]:
         """Returns the results of a dispatch in a CUDA graph, on a rank with so many local experts."""
         facts: dict[str, Any] = {"num_experts": experts, "num_max_tokens_per_rank": limit, "expert_alignment": align, "do_expand": expand}
         tables = {"psum_num_recv_tokens_per_scaleup_rank": self.num_ranks, "psum_num_recv_tokens_per_expert": local}
         tables["num_unaligned_recv_tokens_per_expert"] = local
-        tokens, top_k = self.num_ranks * limit, _checks.topk_idx(ids, "tokens").shape[1]
-        worst = tokens * min(top_k, local) + local * (align - 1) if expand else tokens  # if no token names an expert twice
+        worst = self._worst_rows(limit, _checks.topk_idx(ids, "tokens").shape[1], local, align, expand)
         return _worst_case.dispatch(functools.partial(self.dispatch, **facts), x, ids, weights, worst, expand, tables, **facts)
 
     def get_physical_domain_size(self) -> tuple[int, int]:

@@ -9,16 +9,19 @@ from typing import Any
 
 import torch
 
+from .._tracing import public
 from ..errors import Code, Failure, RankLost, ranks_of
 from . import _abi, _checks, _tables
 from ._abi import Owned, pointer
-from ._channel import Channel, Shape, State, Step
+from ._channel import Channel, Shape
 from ._errors import Reason, Rerun, StepFailed, reason
 from ._outcome import Outcome, Reports
+from ._step import State, Step
 
 _STALE = "handle is stale: its step is over, and a later dispatch is waiting for its combine"
 
 
+@public("serry.ep.Handle")
 class Handle(Reports):
     """What a dispatch returns for its combine, and for dispatches with the same routing.
 

@@ -11,6 +11,8 @@ from typing import Any
 
 import torch
 
+from .._tracing import hidden
+
 
 class StreamEvent:
     """The work that was on a GPU's current stream when this was made."""
@@ -26,9 +28,11 @@ class StreamEvent:
 class EventHandle:
     """The work on the current CUDA stream, if the program uses CUDA."""
 
+    @hidden
     def __init__(self) -> None:
         self._event = StreamEvent(torch.cuda.current_stream().device) if torch.cuda.is_initialized() else None
 
+    @hidden
     def current_stream_wait(self) -> None:
         """Makes the current stream wait for that work."""
         if self._event is not None:
@@ -58,6 +62,7 @@ class EventOverlap:
     extra_tensors: Any = None
     hook_after_wait: Callable[[], None] | None = None
 
+    @hidden
     def current_stream_wait(self, release_handle: bool = False) -> None:
         """Makes the current stream wait for the event. release_handle has no effect: the event holds no tensors."""
         if self.event is not None:

@@ -57,6 +57,7 @@ class LaneSetup:
         self._channel.link = link = Link(lanes, self._channel.backend, (1 << self.group_size) - 1)
         if lanes is not None:
             lanes.route(link, self._routes_by_mask)
+            lanes.group = self._channel.group
 
     def _agree_on_lanes(self, lanes: Lanes | None, shape: Shape) -> None:
         """Is the first comparison of the ranks' settings. It carries the offer, so that this costs no further step."""

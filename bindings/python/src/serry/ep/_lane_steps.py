@@ -13,6 +13,7 @@ import torch
 from torch.distributed import DistBackendError
 
 from .. import _graphs
+from .._tracing import in_span, profiling, public
 from ..errors import ranks_of
 from . import _abi, _autograd, _checks, _lanes, _padded, _rows
 from ._kernels import event_after
@@ -29,6 +30,9 @@ class Phase(enum.IntEnum):
     COMBINE = 2
     SUM = 3
     OVER = 4
+
+
+_SPANS = "dispatch_send", "dispatch", "combine_send", "combine"  # by Phase
 
 
 class _Arguments(ctypes.Structure):
@@ -59,6 +63,7 @@ class Step:
     def __init__(self, lanes: Lanes, lane: int, arguments: _Arguments, captured: bool) -> None:
         self.lanes, self.arguments, self.captured = lanes, arguments, captured
         self.lane, self.phase = lane, Phase.DISPATCH
+        lanes.started = self.sequence = lanes.started + 1
         self._tensors: dict[str, torch.Tensor | None] = {}  # those that the next phase uses
 
     def run(self, watch: Watch | None = None, **tensors: torch.Tensor | None) -> None:
@@ -68,7 +73,11 @@ class Step:
             tensors["active"], arguments.timeout = watch.active, int(min(watch.timeout or 0, 1e9) * 1e9)
         for name, tensor in tensors.items():
             setattr(arguments, name, _abi.pointer(tensor))
-        _lanes.call(Call.RUN, lanes.handle, self._stream(), self.lane, self.phase, data=arguments)
+        queue = functools.partial(_lanes.call, Call.RUN, lanes.handle, self._stream(), self.lane, self.phase, data=arguments)
+        if profiling():
+            in_span(_SPANS[self.phase], (lanes.group, self.sequence), queue)
+        else:
+            queue()
         self.phase, self._tensors = Phase(self.phase + 1), tensors
         lanes.steps[self.lane] = None if self.phase == Phase.OVER else self
 
@@ -105,6 +114,7 @@ class Step:
         return None
 
 
+@public("serry.ep.Handle")
 class LaneHandle(tuple[Any, ...]):
     """(src_info, layout_range, ...), with the attributes of a Handle. In a graph, they are those of the last replay."""
 

@@ -19,6 +19,7 @@ import torch
 from torch.distributed import DistBackendError
 
 from .. import _exit, _graphs, _native, _rendezvous
+from .._tracing import Group
 from ..errors import Code
 from . import _abi
 from ._errors import exception, reason
@@ -128,6 +129,8 @@ class Lanes:
         """The stream that each lane has used last, and whether that was capturing."""
         self.active: torch.Tensor | None = None
         """The active_ranks of the last dispatch."""
+        self.group, self.started = Group("", "", rank, ranks), 0
+        """What a trace says of the steps, and how many Python has begun."""
         self._owner, self._pid = weakref.ref(owner), os.getpid()
         self._stores: dict[Any, Any] = {}  # the library may use each until the lanes are closed
         weakref.finalize(owner, self.drop).atexit = False

@@ -6,6 +6,7 @@ import array
 
 import torch
 
+from .._tracing import public
 from ..errors import ranks_of
 from . import _abi
 from ._abi import pointer
@@ -38,6 +39,7 @@ class Outcome:
         return _abi.copy(torch.empty(self._shape[0], dtype=torch.float32, device="cpu"), self.lost.buffer_info()[0]).to(self._device)
 
 
+@public("serry.ep.Handle")
 class Reports:
     """The part of a handle that describes its combine. In a CUDA graph that is the last replay."""
 

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, Self
 
 import torch
 
+from .._tracing import public
 from . import _abi, _autograd, _checks
 from ._abi import pointer
 from ._channel import Shape
@@ -114,6 +115,7 @@ def copy_scales(to: torch.Tensor, scales: torch.Tensor, rows: int) -> None:
         to[:, :rows] = used if to.dtype == torch.float32 else (used.view(torch.int32) >> 23).to(torch.uint8).contiguous().view(torch.int32)
 
 
+@public("serry.ep.Handle")
 class PaddedHandle(tuple[Any, ...]):
     """(src_info, layout_range, ...), whose two tensors are filled only if they are read. Most programs just pass the handle back.
 

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.distributed import DistBackendError
 
+from .._tracing import Group, public, span
 from . import _abi, _checks, _loader
 from ._base import BufferBase
 from ._channel import Layers
@@ -117,6 +118,7 @@ class _Layer:
     local: dict[int, list[int]] = field(default_factory=dict)
 
 
+@public("serry.ep.Repair")
 class Repair:
     """Keeps every expert on several live ranks, and the loads balanced, by copying weights between the ranks in the background.
 
@@ -208,6 +210,10 @@ class Repair:
                     buffer._bequeath()
             raise
 
+    def _place(self) -> tuple[Group, int]:
+        return self._channel._place()
+
+    @span("repair")
     def sync(self) -> RepairStatus:
         """Puts finished copies into service, on all ranks at once. It is collective and small, and never waits for a copy.
 

@@ -15,10 +15,10 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 
-from .._compiler import not_compiled
+from .._tracing import skip_frames
 from ..ep import StepFailed, _checks
 from ..errors import SourceLost
-from . import _adapters, _batches, _saving, _training
+from . import _adapters, _batches, _operator, _saving, _training
 from ._coordinator import coordinator
 from ._layer import layers_of
 from ._model import SHARED_REASONS, Tokens
@@ -66,7 +66,7 @@ class Experts:
         self._model = self._coordinator.add(self._state, Options(replicas, bool(bit_identical)))
         self._team, self._guard = self._coordinator.team, _training.Guard(self._state)
         for index, layer in enumerate(layers):
-            layer.attach(functools.partial(_forward, self, index))
+            layer.attach(_operator.forward_of(functools.partial(self._run, index), layer.signature))
         for part in _saving.parts_with(model, "save_pretrained"):  # the program may unwrap the model later
             if part.save_pretrained is _saving.refuse:
                 del part.save_pretrained
@@ -311,13 +311,25 @@ class Experts:
 
     def _fill_before_forward(self) -> None:
         """Has a replacement filled before the model reads its first weight, wherever the program enters it."""
+        coordinator = self._coordinator
 
-        @not_compiled
+        @torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]
+        def fill_while_tracing() -> bool:
+            """A graph may read the weights before its first operator, and removing the hooks would make it compile again."""
+            with torch._guards.tracing(None):  # or torch would take the arriving tensors for fake ones
+                coordinator.fill()
+            hooks.clear()
+            return True
+
         def fill(*_: Any) -> None:
-            while hooks:
-                hooks.pop().remove()
-            self._coordinator.fill()
+            if torch.compiler.is_compiling():
+                fill_while_tracing()
+            elif hooks:
+                while hooks:
+                    hooks.pop().remove()
+                coordinator.fill()
 
+        skip_frames(fill)  # the compiler then sees it only inside a function that it traces
         hooks = [part.register_forward_pre_hook(fill) for part in self._state.model.modules()]
 
 
@@ -326,11 +338,3 @@ def _can_serve_after(error: BaseException) -> bool:
     if isinstance(error, StepFailed):
         return error.reason not in SHARED_REASONS
     return isinstance(error, Exception) and not isinstance(error, dist.DistBackendError)
-
-
-@not_compiled
-def _forward(experts: Experts, index: int, *args: Any, **kwargs: Any) -> torch.Tensor:
-    """Takes the place of the forward method of a module of experts. Models have different names for its three arguments."""
-    return experts._run(
-        index, *(experts._state.layers[index].signature.bind(*args, **kwargs).args if kwargs else args)
-    )

@@ -10,6 +10,7 @@ from collections.abc import Collection
 import torch
 import torch.distributed as dist
 
+from .._tracing import Group, span
 from ..ep import Buffer, Reason, StepFailed, _errors
 from ..errors import Code, Failure, RankLost, SourceLost
 from ._placement import uncovered
@@ -59,6 +60,10 @@ class Model:
         }
         return sum(flag for flag, holds in facts.items() if holds)
 
+    def _place(self) -> tuple[Group, int]:
+        return self.buffer._channel._place()
+
+    @span("repair")
     def repair(self, in_loop: bool) -> None:
         """Raises Interrupted or RankLost if a rank is lost meanwhile. in_loop: next_step has been called."""
         self.repairer.run(in_loop)
