@@ -169,7 +169,10 @@ class Backend final : public c10d::Backend {
   Stopping& stopping() { return state_->stopping; }
   Forgiven& forgiven() { return state_->forgiven; }
   const Settings& settings() const { return settings_; }
-  std::pair<std::string, std::string> labels() const; // the name and the description of the group, for traces
+  // labels returns the name and the description of the group, for traces.
+  std::pair<std::string, std::string> labels() const {
+    return {getGroupUid().empty() ? settings_.name : getGroupUid(), getGroupDesc()};
+  }
   uint64_t entry() const { return world_ ? world_->entry.load() : 0; } // see World
   bool is_subgroup() const;
   int size_now() const { return ranks_; } // that of the world grows

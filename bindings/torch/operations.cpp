@@ -97,13 +97,8 @@ WorkPtr Backend::issue(Call& c, bool later, Milliseconds timeout) {
   const auto [group, description] = labels();
   Described d{name(c.call).collective, group, description, getRank(), ranks_};
   d.sequence = static_cast<int64_t>(message ? messages_.load() : issued_ + 1), d.message = message;
-  for (const auto& t : c.inputs()) d.in_elements += t.numel(), d.dtype = t.scalar_type();
-  for (const auto& t : c.results()) d.out_elements += t.numel();
+  d.measure(c.inputs(), c.results());
   return recorded(d, [&] { return extended(c, later, timeout); });
-}
-
-std::pair<std::string, std::string> Backend::labels() const {
-  return {getGroupUid().empty() ? settings_.name : getGroupUid(), getGroupDesc()};
 }
 
 // extended submits an operation with the ephemeral timeouts that are in force.

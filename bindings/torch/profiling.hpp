@@ -16,6 +16,11 @@ struct Described {
   bool message = false;
   int64_t in_elements = 0, out_elements = 0;
   at::ScalarType dtype = at::kByte;
+
+  template <class In, class Out> void measure(const In& inputs, const Out& results) {
+    for (const auto& t : inputs) in_elements += t.numel(), dtype = t.scalar_type();
+    for (const auto& t : results) out_elements += t.numel();
+  }
 };
 
 // recorded calls f inside the event.

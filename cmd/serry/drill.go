@@ -18,12 +18,15 @@ const exitUnprotected = 3
 func drillCommand() *cobra.Command {
 	var timeout time.Duration
 	var asJSON bool
+	var routes []string
 	cmd := &cobra.Command{
 		Use:   "drill URL",
 		Short: "Prove that a running proxy continues the streams of each instance",
-		Long: `Send a text, a tool call and a schema through the serry proxy at URL to each instance or decoder in turn.
-The proxy cuts these streams, as the death of their instance would. Report which instance has taken over and the
+		Long: `Send short requests through the serry proxy at URL to each instance or decoder in turn: for its model and each
+adapter, on each route, with and without streaming. Chats also get a tool call and a schema.
+The proxy cuts the answers, as the death of their instance would. Report which instance has taken over and the
 pause, or why none could and what to do. Tool calls and schemas must be valid; other tokens may differ.
+A route or an instance that does not generate is skipped, and does not count as protected.
 
 The drill kills nothing, touches no other request, and causes no alert, so it is safe in production. Behind a router, it
 tests the engines that the router chooses.
@@ -38,8 +41,11 @@ Exit codes: 0 all streams are protected, 3 some are not, 1 no answer from the pr
 			if err != nil {
 				return err
 			}
+			if client.Routes, err = drill.ParseRoutes(routes); err != nil {
+				return &exitCode{exitUsage, err}
+			}
 			report, err := client.Run(cmd.Context(), func(instance string) {
-				fmt.Fprintf(cmd.ErrOrStderr(), "cutting three streams of %s ...\n", instance)
+				fmt.Fprintf(cmd.ErrOrStderr(), "cutting answers of %s ...\n", instance)
 			})
 			if err != nil {
 				return err
@@ -56,7 +62,8 @@ Exit codes: 0 all streams are protected, 3 some are not, 1 no answer from the pr
 		},
 	}
 	cmd.Flags().BoolVar(&asJSON, "json", false, "print the report as JSON")
-	durationFlag(cmd.Flags(), &timeout, "timeout", 3*time.Minute, "limit for each stream")
+	cmd.Flags().StringSliceVar(&routes, "routes", nil, "drill only these `routes`, such as chat,completions (default: also responses, messages and generate)")
+	durationFlag(cmd.Flags(), &timeout, "timeout", 3*time.Minute, "limit for each request")
 	return cmd
 }
 

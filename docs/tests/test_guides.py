@@ -64,7 +64,8 @@ def test_first_commands(guide, tmp_path):
 def test_streams_that_survive(engine, tmp_path):
     page = (GUIDES / "streams.md").read_text()
     vllm, sglang, *steps = re.findall(r"(?ms)^```sh\n(.*?)^```", page)
-    shown = [re.escape(block) for block in re.findall(r"(?ms)^```text\n(.*?)^```", page)]
+    blocks = re.findall(r"(?ms)^```text\n(.*?)^```", page)
+    shown = [re.escape(part) for block in blocks for part in re.split(r"(?m)^ +\.\.\.\n", block)]
     expected = re.sub(r"(\\\.){3}|\d+\\\.\d+(?=\\ s)", r"\\S+", ".*".join(shown))
     commands = "".join([vllm if engine == "vllm" else sglang, *steps])
     run(commands, f"(?s){expected}", tmp_path / "output", 2400)

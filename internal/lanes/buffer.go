@@ -146,7 +146,9 @@ func (card *Card) fits(s *kernels.Step) error {
 		return Unsupported(fmt.Sprintf("the hidden size %d is no multiple of %d", s.Hidden, multiple))
 	}
 	if part := partBytes(s, s.TopK); part > card.PartBytes {
-		return Unsupported(fmt.Sprintf("the step needs a buffer of %d bytes", part*Count*uint64(card.Ranks)))
+		parts := Count * uint64(card.Ranks)
+		return Unsupported(fmt.Sprintf("the step needs a buffer of %d bytes, and this has %d; one with the size of the hint "+
+			"grows in an eager dispatch before the first capture", part*parts, card.PartBytes*parts))
 	}
 	return nil
 }

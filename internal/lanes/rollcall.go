@@ -22,7 +22,8 @@ func rollCall(ctx context.Context, i Invitation, self uint8) (name string, came 
 		return "", 0, err
 	}
 	for deadline := time.Now().Add(i.Timeout); ; time.Sleep(pollEvery) {
-		if came, err = peek(ctx, i.Store, name+"/came"); came != 0 || err != nil {
+		came, err = peek(ctx, i.Store, name+"/came")
+		if came != 0 || err != nil {
 			return name, came, err
 		}
 		if came, err = arrivals(ctx, i, name); err != nil {

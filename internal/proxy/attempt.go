@@ -73,7 +73,7 @@ func (a *attempt) expire(why error) {
 	}
 	late := either(a.legs.awaitsPrefiller(), a.prefiller, a.decoder)
 	what := "showed no progress for the proxy's --stall-timeout of " + a.proxy.cfg.StallTimeout.String()
-	if a.proxy.cfg.Router && a.request.stream && !a.watch.hasBeaten() {
+	if a.proxy.cfg.Router && a.streams() && !a.watch.hasBeaten() {
 		what += "; behind a router, only the plugin's heartbeats show a queue"
 	}
 	a.cancel(blame(late.engine, http.StatusGatewayTimeout, "instance_stalled", what, nil))
@@ -94,11 +94,11 @@ func (a *attempt) run() *failure {
 	switch {
 	case a.prefiller == nil:
 		body = tracked.encode(nil, "")
-		if !a.request.stream && p.cfg.Router { // nothing behind it shows whether the request is queued
+		if !a.streams() && p.cfg.Router { // nothing behind it shows whether the request is queued
 			a.watch.waiting.clear()
 		}
 		// Without streaming, nothing shows when the prefill ends, so the scheduler is told at the predicted time.
-		if !a.request.stream && a.api.generates() {
+		if !a.streams() && a.api.generates() {
 			a.watch.waiting.clear()
 			predicted := time.AfterFunc(time.Duration(a.explained.Prefill.TTFT*float64(time.Second)), func() { p.fleet.prefilled(a.placement, false, true) })
 			defer predicted.Stop()
@@ -108,7 +108,7 @@ func (a *attempt) run() *failure {
 		if f != nil {
 			return a.cause(f)
 		}
-		if a.outlivesClient && !a.request.stream {
+		if a.outlivesClient && !a.streams() {
 			a.after(a.http.Context(), a.abortDecode)
 		}
 	default:
@@ -120,6 +120,9 @@ func (a *attempt) run() *failure {
 		a.startPrefill(prefillBody)
 	}
 	response, f := a.post(a.ctx, a.decoder, body, &a.memory)
+	if a.declinesWrapping(response, f) {
+		return a.unwrapped(response)
+	}
 	if f != nil && errors.Is(f.err, resume.ErrAborted) && a.orphaned() {
 		f = clientGone() // abortDecode has asked for this, so the decoder is not at fault
 	}
@@ -128,7 +131,7 @@ func (a *attempt) run() *failure {
 	}
 	a.body = response.Body
 	a.watch.opened()
-	if !a.request.stream {
+	if !a.streams() {
 		return a.conclude(a.forward(response))
 	}
 	if f := a.openStream(response); f != nil {
@@ -145,6 +148,9 @@ func (a *attempt) resume() *failure {
 	tokens, f := a.relay()
 	if f == errMove {
 		return f
+	}
+	if f == nil && a.wrapped {
+		f = a.deliver()
 	}
 	// If the engine failed after its last token, the proxy writes the end of the stream itself.
 	if s := a.prompted(); f != nil && a.legs.committed && s != nil && s.Finished() && a.cause(f).culprit != nil {
@@ -221,7 +227,7 @@ func (a *attempt) abort(f *failure) { a.legs.abort(a.cancel, f) }
 func (a *attempt) commit(response *http.Response) bool {
 	// An attempt that continues a stream commits even after its context has ended, because its events are already in the stream's record.
 	committed := a.legs.commit(func() bool { return a.ctx.Err() == nil || a.answered() })
-	if committed && a.outlivesClient && a.request.stream { // the decoder has pulled the blocks
+	if committed && a.outlivesClient && a.streams() { // the decoder has pulled the blocks
 		a.after(a.http.Context(), func() { a.cancel(clientGone()) })
 	}
 	if committed && !a.answered() {
@@ -233,10 +239,13 @@ func (a *attempt) commit(response *http.Response) bool {
 
 // open sets the headers of the client's response, unless they are already set.
 func (a *attempt) open(response *http.Response) {
-	if a.course.Stage >= failover.Opened {
-		return
+	if a.course.Stage < failover.Opened && !a.wrapped {
+		a.course.Stage = failover.Opened
+		a.setHeader(response)
 	}
-	a.course.Stage = failover.Opened
+}
+
+func (a *attempt) setHeader(response *http.Response) {
 	a.answerCrashes()
 	copyResponseHeader(a.writer.Header(), response.Header)
 	if a.request.stream {
@@ -244,6 +253,7 @@ func (a *attempt) open(response *http.Response) {
 	}
 	if a.outer != "" { // the outer proxy checks the plugin's headers itself
 		a.writer.Header()[resume.Header], a.writer.Header()[resume.NotesHeader] = response.Header[resume.Header], response.Header[resume.NotesHeader]
+		a.writer.Header()[resume.WholeHeader] = response.Header[resume.WholeHeader]
 	}
 }
 
@@ -258,8 +268,8 @@ func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allow
 	if to.header != "" {
 		header[rankHeader] = []string{to.header}
 	}
-	if a.resumeMode != "" && (to == a.decoder || a.checksState) {
-		header[resume.Header] = []string{a.resumeMode}
+	if mode := a.modeFor(to); mode != "" && (to == a.decoder || a.checksState || mode != a.resumeMode) {
+		header[resume.Header] = []string{mode}
 		if a.proxy.cfg.Router {
 			header[resume.AliasHeader] = header[resume.Header]
 		}
@@ -267,7 +277,7 @@ func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allow
 			header[resume.NotesHeader] = []string{resume.State}
 		}
 	}
-	if a.resumeMode != "" && a.request.stream && to == a.decoder {
+	if a.resumeMode != "" && a.streams() && to == a.decoder {
 		header[resume.HeartbeatHeader] = a.heartbeatHeader()
 	}
 	a.tellCrashes(header, 0)
@@ -289,6 +299,7 @@ func (a *attempt) post(ctx context.Context, to *rank, body []byte, memory *allow
 	a.learnCrashes(response.Header)
 	if a.proxy.cfg.Router {
 		a.server = response.Header.Get(resume.InstanceHeader)
+		a.noteAnnouncement(response)
 	}
 	if response.StatusCode != http.StatusOK {
 		defer response.Body.Close()
@@ -316,6 +327,11 @@ func (a *attempt) readObject(from *rank, response *http.Response, memory *allowa
 	if err != nil {
 		return nil, readFailure(from.engine, err)
 	}
+	return a.checkObject(from, response, answer)
+}
+
+// checkObject validates such an answer, and returns it without the attempt's tags.
+func (a *attempt) checkObject(from *rank, response *http.Response, answer []byte) ([]byte, *failure) {
 	switch {
 	case a.api == generateAPI && json.Valid(answer) && gjson.ParseBytes(answer).IsArray(): // /generate returns an object for each prompt or choice
 	case !a.api.generates() && response.Header.Get("Content-Type") == "application/octet-stream": // embeddings as bytes
@@ -348,8 +364,14 @@ func (a *attempt) forward(response *http.Response) (int, *failure) {
 		return 0, a.cause(nil)
 	}
 	a.watch.waiting.clear()
-	a.writer.Header().Set("Content-Length", strconv.Itoa(len(answer)))
-	return a.api.outputTokens(answer), a.write(answer)
+	return a.api.outputTokens(answer), a.writeObject(answer)
+}
+
+func (a *attempt) writeObject(answer []byte) *failure {
+	if a.drill == nil { // a drill's report follows
+		a.writer.Header().Set("Content-Length", strconv.Itoa(len(answer)))
+	}
+	return a.write(answer)
 }
 
 func (a *attempt) write(b []byte) *failure {

@@ -34,6 +34,8 @@ type intake struct {
 	holder  *engine // the engine that holds the stored response which the request continues
 	outer   string  // the result of outerMode
 
+	outerWhole bool // the outer proxy has asked for a wrapped answer
+
 	description policy.Request // the request as the scheduler sees it
 	*admission
 }
@@ -55,7 +57,7 @@ type call struct {
 	tries         int
 	interruptedAt time.Time // the last event of the latest attempt that had the stream
 
-	// stream tracks a streamed answer from vLLM or from an instance with the plugin. It is nil for other answers.
+	// stream tracks a streamed or wrapped answer from vLLM or from an instance with the plugin. It is nil for other answers.
 	stream resume.Stream
 	// origin describes the instance that began the stream, except that origin.store is the latest instance's store.
 	origin   offered
@@ -84,14 +86,17 @@ func (p *Proxy) serve(a *api, w http.ResponseWriter, r *http.Request, d *drill) 
 	endSpan := p.traceCall(c)
 	status, f := http.StatusOK, c.serve()
 	c.client.stop()
-	if f != nil && c.answered() && c.stream != nil {
+	unanswered := c.course.Stage == failover.Unanswered || c.holdsBack()
+	if f != nil && c.holdsBack() && f.status != statusClientGone {
+		c.metrics.continued.WithLabelValues(streamFailed).Inc()
+	} else if f != nil && c.answered() && c.stream != nil {
 		f = c.interrupted(f)
 	} else if c.answered() && c.request.stream && c.outer == "" {
 		c.countUnprotected(f)
 	}
 	if f != nil {
 		status = f.status
-		if c.course.Stage == failover.Unanswered {
+		if unanswered {
 			p.fleet.decide(func(time.Time) { f.own = f.own || c.course.Dangerous() })
 			c.answerCrashes()
 			p.writeFailure(w, r, f)
@@ -128,7 +133,8 @@ func (c *call) serve() *failure {
 	if p.cfg.Inner {
 		c.course.Elsewhere = c.outerCrashes()
 	}
-	c.outer, c.client = c.outerMode(), clientWriter{proxy: p, writer: c.writer, streamed: c.request.stream}
+	c.outer, c.outerWhole = c.outerMode()
+	c.client = clientWriter{proxy: p, writer: c.writer, streamed: c.request.stream}
 	if paired := p.cfg.Protocol == SGLang && p.cfg.Sources[0].Role != policy.Plain; paired && c.api.generates() {
 		if f := checkForSGLangPair(c.request); f != nil {
 			return f

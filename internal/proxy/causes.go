@@ -27,7 +27,7 @@ func (a *attempt) describeFailure(f *failure) failover.Failure {
 	}
 	d.Cramped = f.refusal && f.mentions(resume.LacksRoom)
 	d.Returns = a.continuable && f.culprit.role == policy.Plain
-	if a.request.stream { // neither a long prefill nor the time to notice a death shows that the instance has survived the request
+	if a.streams() { // neither a long prefill nor the time to notice a death shows that the instance has survived the request
 		d.Ran = a.lastEvent.Sub(a.firstEvent)
 	}
 	if a.stream != nil {
@@ -81,6 +81,8 @@ func (a *attempt) classify(f *failure) failover.Cause {
 	case f.internal && (a.answered() || a.prefiller == nil):
 		return failover.Errored
 	// A router that speaks HTTP/1.0 to its engines, as nginx does, takes a death for the end of the answer.
+	case f.final && f.status != http.StatusServiceUnavailable:
+		return failover.Other
 	case a.legs.committed, a.proxy.cfg.Router && f.code == "invalid_response":
 		return failover.Broken
 	case f.status == http.StatusServiceUnavailable || f.status == http.StatusTooManyRequests:

@@ -26,6 +26,7 @@ type continuation struct {
 	earlier     int    // the number of earlier instances' tokens that the decoder replays
 	checksState bool   // the prefiller gets that header too
 	warming     bool   // the attempt is the warm-up of a move
+	wrapped     bool   // the client wants no stream, but the decoder sends one; see whole.go
 	mover       *mover // set once its instance is drained
 }
 
@@ -53,19 +54,23 @@ func (a *attempt) track() (*request, *failure) {
 			return nil, a.resumeFailure(err)
 		}
 		a.resumeMode, a.earlier = either(a.replayed(), resume.Replay, ""), either(a.replayed(), a.stream.Tokens(), 0)
+		a.wrapped = a.holdsBack()
 	case !a.continuable || !a.api.generates() || a.api == generateAPI && !a.offered.plugin:
 	// The header keeps the plugin from presenting an aborted answer as complete.
 	case !a.request.stream:
 		a.resumeMode = either(a.offered.plugin, resume.Record, "")
+		a.wrap()
 	case a.proxy.cfg.Retries == 0: // the stream is only checked for aborts
 		a.stream, a.resumeMode = resume.NewRefused(noRetries, named), either(a.offered.plugin, resume.Record, "")
 	case a.replays || named && a.offered.plugin:
-		options := resume.ReplayOptions{Named: named, AnyWeights: a.proxy.cfg.AnyWeights, Reserve: a.call.reserve}
-		a.stream, a.resumeMode = resume.NewReplayed(a.request.get, options), resume.Record
+		a.stream, a.resumeMode = a.newRecord(), resume.Record
 	case named:
 		a.stream = resume.NewRefused(noPlugin, named)
 	default:
 		a.stream, change = resume.NewPrompted(a.request.get, a.request.chat)
+	}
+	if a.wrapped { // a router would hold the notes back otherwise
+		change.Set("stream", "true")
 	}
 	// Not all of SGLang's routes read rankHeader, so the rank also goes into the body.
 	if a.prefiller == nil && a.decoder.siblings > 1 && a.api.generates() && a.proxy.fleet.isSGLang(a.decoder.engine) {
@@ -73,6 +78,12 @@ func (a *attempt) track() (*request, *failure) {
 	}
 	a.legs.pinned.Store(a.stream == nil)
 	return a.request.with(change), nil
+}
+
+// newRecord returns the stream of an answer that the plugin is to record.
+func (c *call) newRecord() *resume.Replayed {
+	options := resume.ReplayOptions{Named: c.api.last != nil, AnyWeights: c.proxy.cfg.AnyWeights, Reserve: c.reserve}
+	return resume.NewReplayed(c.request.get, options)
 }
 
 // replayed reports whether only an instance with the plugin can continue the client's stream.
@@ -195,6 +206,9 @@ func (a *attempt) rewrite(chunk []byte) ([]byte, *failure) {
 			if a.api.last == nil && bytes.HasPrefix(line, []byte("event:")) {
 				name = line
 			}
+		case a.wrapped && events.reported != nil:
+			return out, events.reported
+		case a.wrapped: // deliver takes the answer
 		case string(data) == "[DONE]" && a.endsEarly():
 			return out, invalidResponse(a.decoder.engine, "the stream has ended without a finish reason")
 		case string(data) == "[DONE]":

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"cmp"
+	"context"
 	"crypto/rand"
 	"encoding/json"
 	"errors"
@@ -18,7 +19,7 @@ import (
 	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
-// The protocol of POST /instances/drill, whose body is a streamed chat.
+// The protocol of POST /instances/drill, whose body is a request for the path in its parameter route, by default a chat.
 const (
 	// DrillKeyHeader has a client's API key, because Authorization has the admin token.
 	DrillKeyHeader = "X-Serry-Key"
@@ -68,15 +69,40 @@ func (p *Proxy) drill(w http.ResponseWriter, r *http.Request) {
 		p.writeFailure(w, r, fail(http.StatusNotFound, "unknown_instance", "the parameter url must be one of those in /instances"))
 		return
 	}
+	path := cmp.Or(query.Get("route"), chatPath)
+	route := slices.IndexFunc(apis, func(a *api) bool { return a.path == path && a.generates() })
+	if route < 0 {
+		p.writeFailure(w, r, fail(http.StatusBadRequest, "invalid_parameter", "the parameter route must be one that generates"))
+		return
+	}
+	if p.fleet.onlyEmbeds(r.Context(), d.first) {
+		w.WriteHeader(http.StatusNotFound)
+		d.Error = "its model does not generate"
+		d.report(w)
+		return
+	}
 	key, r := r.Header.Get(DrillKeyHeader), r.Clone(r.Context())
-	r.URL.Path, r.URL.RawQuery = chatPath, ""
+	r.URL.Path, r.URL.RawQuery = path, ""
 	r.Header = http.Header{requestIDHeader: {"drill-" + rand.Text()}} // the admin token must not reach an engine
 	if key != "" {
 		r.Header.Set("Authorization", "Bearer "+key)
 	}
-	if f := p.serve(chatAPI, w, r, d); f != nil {
+	if f := p.serve(apis[route], w, r, d); f != nil {
 		d.Error = f.reason()
 	}
+	d.report(w)
+}
+
+// onlyEmbeds reports whether an engine is SGLang with a model for embeddings. A request to generate would crash that.
+func (f *fleet) onlyEmbeds(ctx context.Context, e *engine) bool {
+	if e.live.Router || !f.isSGLang(e) {
+		return false
+	}
+	info, _ := f.get(ctx, e, "/model_info")
+	return gjson.GetBytes(info, "is_generation").Type == gjson.False
+}
+
+func (d *drill) report(w http.ResponseWriter) {
 	report, _ := json.Marshal(d.DrillReport)
 	fmt.Fprintf(w, "\n%s%s\n\n", DrillNote, report)
 }
@@ -132,7 +158,8 @@ type cutter struct {
 func (c *cutter) Read(p []byte) (n int, err error) {
 	d, events := c.drill, c.events
 	if len(c.line) == 0 {
-		due := events.events > 0 && max(events.events, events.chunks) >= cutAfter
+		begun := events.events > 0 || c.wrapped
+		due := begun && !events.ending && max(events.events, events.chunks) >= cutAfter
 		d.Recorded, d.Cut = events.chunks > 0, due && !d.uncut && len(events.buffer) == 0
 		if d.Cut {
 			return 0, errCut

@@ -40,6 +40,7 @@ type failure struct {
 	refusal bool    // the culprit works, but cannot continue this stream
 
 	internal bool // the engine has reported an internal error within a stream
+	final    bool // it is the engine's own answer at the end of a wrapped stream
 	own      bool // the request itself seems to be the cause, so the client must not repeat it
 }
 

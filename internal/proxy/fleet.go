@@ -59,6 +59,8 @@ type engine struct {
 	takesProbes   bool        // it answers a plain completion whatever its role, as vLLM does
 	replays       bool        // it has the plugin serry-vllm or serry-sglang
 	checksState   bool        // its plugin's release can check that its model matches a stream's
+	wrapsAll      bool        // its plugin's release wraps answers that are not streamed; see whole.go
+	wholeRoutes   wholeRoutes // the same for the engines behind a router
 	store         string      // the plugin's name for the KV store that it can load blocks from, or ""
 	model         string      // the value of resume.ModelHeader
 	inner         int         // the ready decoders behind it, if it is an inner proxy

@@ -17,7 +17,7 @@ var hopHeaders = map[string]bool{"Connection": true, "Keep-Alive": true, "Proxy-
 	"Proxy-Authorization": true, "Te": true, "Trailer": true, "Transfer-Encoding": true, "Upgrade": true, "Expect": true,
 	"Content-Length": true, "Content-Encoding": true, "Accept-Encoding": true, requestIDHeader: true, resume.Header: true,
 	resume.NotesHeader: true, resume.WeightsHeader: true, crashesHeader: true, resume.AliasHeader: true, resume.InstanceHeader: true,
-	resume.HeartbeatHeader: true}
+	resume.HeartbeatHeader: true, resume.WholeHeader: true}
 
 // isRoutingHeader reports whether engines or their sidecars read addresses or ranks from the named header.
 func isRoutingHeader(name string) bool {

@@ -205,6 +205,7 @@ func (w *watcher) refresh(ctx context.Context, identity []string, header http.He
 	f, e := w.fleet, w.engine
 	e.replays, e.store = header.Get(resume.Header) == resume.Protocol, header.Get(resume.StoreHeader)
 	e.checksState = e.replays && header.Get(resume.NotesHeader) == resume.State
+	e.wrapsAll = e.replays && header.Get(resume.WholeHeader) == resume.Protocol
 	off := strings.FieldsFunc(header.Get(resume.OffHeader), func(r rune) bool { return r == ',' })
 	if len(off) > 0 && !slices.Equal(off, e.featuresOff) {
 		w.log.Warn("features of the instance's plugin are off; its log says why", "features", off)

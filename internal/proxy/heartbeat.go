@@ -77,7 +77,7 @@ func withoutHeartbeats(events []byte) []byte {
 // balancers limit the time to the headers. Only an outer proxy gets the heartbeat itself.
 func (a *attempt) passHeartbeat(beat []byte) *failure {
 	opens := a.course.Stage == failover.Unanswered
-	if opens && time.Since(a.began) < a.proxy.cfg.KeepAlive {
+	if a.wrapped || opens && time.Since(a.began) < a.proxy.cfg.KeepAlive {
 		return nil
 	}
 	a.open(a.answer)

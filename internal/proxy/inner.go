@@ -18,12 +18,12 @@ import (
 // does not retry once it has forwarded any part of such a stream.
 
 // outerMode returns the mode, resume.Record or resume.Replay, that an outer proxy has requested for the call, or "".
-func (c *call) outerMode() string {
-	mode := cmp.Or(c.http.Header.Get(resume.Header), c.http.Header.Get(resume.AliasHeader))
+func (c *call) outerMode() (mode string, whole bool) {
+	mode, whole = strings.CutSuffix(cmp.Or(c.http.Header.Get(resume.Header), c.http.Header.Get(resume.AliasHeader)), resume.WholeSuffix)
 	if c.proxy.cfg.Inner && c.request.stream && (mode == resume.Record || mode == resume.Replay) {
-		return mode
+		return mode, whole
 	}
-	return ""
+	return "", false
 }
 
 // replaysForOuter reports whether the call continues a stream of an outer proxy.
@@ -83,6 +83,10 @@ func (p *Proxy) announcePlugin(w http.ResponseWriter) {
 	decoders := slices.DeleteFunc(slices.Clone(p.fleet.engines), func(e *engine) bool { return !e.ready() || e.role == policy.Prefill })
 	if !slices.ContainsFunc(decoders, func(e *engine) bool { return !e.replays }) {
 		w.Header().Set(resume.Header, resume.Protocol)
+	}
+	cannotWrap := func(e *engine) bool { return e.ready() && !e.wrapsAll }
+	if !slices.ContainsFunc(p.fleet.engines, cannotWrap) {
+		w.Header().Set(resume.WholeHeader, resume.Protocol)
 	}
 	var silences []time.Duration
 	var off []string

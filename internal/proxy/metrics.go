@@ -45,7 +45,8 @@ func newMetrics() *metrics {
 	m.failures = counter("failed_attempts_total",
 		"Attempts that an instance failed, by role and reason, which is the error's code.", "role", "reason")
 	m.continued = counter("interrupted_streams_total",
-		"Streams that left their instance, by outcome: continued, moved, refused (it may not go on) or failed (none took it).", "outcome")
+		"Streams that left their instance, by outcome: continued, moved, refused (it may not go on), failed (none took it), "+
+			"or restarted (an answer that is not streamed).", "outcome")
 	m.unprotected = counter("unprotected_streams_total",
 		"Finished streams that could not have been continued, by reason: no_plugin or request.", "reason")
 	m.pauses = histogram("stream_pause_seconds", "Time between two tokens of a stream that was continued or has moved.", 0.02, 24)
@@ -62,7 +63,7 @@ func newMetrics() *metrics {
 	for c, values := range map[*prometheus.CounterVec][]string{ // create the series now, so that rates exist from the start
 		m.requests: {"200"}, m.rejections: {string(policy.NoInstance), string(policy.MissesTTFT), string(policy.MissesTBT), crashingCode},
 		m.decisions: {"model", "fallback"}, m.tokens: {"cached", "fetched", "computed"}, m.tokenized: {"text"}, m.tokenChecks: {"equal", "different"},
-		m.events: {"applied", "ignored"}, m.gaps: {"replayed", "reset"}, m.continued: {streamContinued, streamMoved, streamRefused, streamFailed},
+		m.events: {"applied", "ignored"}, m.gaps: {"replayed", "reset"}, m.continued: {streamContinued, streamMoved, streamRefused, streamFailed, streamRestarted},
 		m.unprotected: {"no_plugin", "request"},
 	} {
 		for _, value := range values {

@@ -212,6 +212,9 @@ func (c *call) follow(a *attempt) *failure {
 	if f != nil && f.culprit != nil {
 		c.proxy.fleet.failed(a, f, &c.course, (*failover.Request).Fail)
 		c.drill.note(a, f)
+		if c.prefersStart(a, f) {
+			c.startAgain()
+		}
 	}
 	return f
 }

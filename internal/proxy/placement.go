@@ -20,6 +20,7 @@ type placement struct {
 	continuable        bool    // the decoder is vLLM, or has a plugin
 	faultTolerant      bool    // the prefiller or the decoder pauses after a fault
 	replays            bool    // the stream is to be recorded with the plugin
+	wrappable          bool    // an answer that is not streamed can be recorded too
 }
 
 // offered is a snapshot of what an engine had reported about itself when it was given an attempt.
@@ -36,7 +37,11 @@ type offered struct {
 // itself. The caller holds the fleet's lock.
 func (c *call) fits(e *engine) bool {
 	s := c.prompted()
+	needsWrapping := c.outerWhole || c.holdsBack()
+	mustWrap := !e.live.Router && (e.role != policy.Prefill || c.proxy.cfg.Protocol == SGLang)
 	switch {
+	case needsWrapping && mustWrap && !e.wrapsAll:
+		return false
 	case e.role == policy.Prefill:
 		return e.checksState || !c.hasState()
 	case c.answered() && e.sglang.Load() != c.origin.sglang:
@@ -177,6 +182,7 @@ func (f *fleet) route(c *call, purpose failover.Purpose, warm *placement) (*plac
 		p.faultTolerant = p.faultTolerant || p.prefiller.engine.faultTolerant
 		prefiller = p.prefiller.engine.live
 	}
+	p.wrappable = p.canWrap(c.api, f.cfg.Protocol)
 	p.tracked = c.course.Send(time.Now(), purpose, e.live, prefiller)
 	p.tracked.Joint = f.cfg.Protocol == SGLang
 	return p, d

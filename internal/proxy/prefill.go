@@ -4,9 +4,12 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/tidwall/gjson"
+
+	"github.com/serry-project/serry/internal/proxy/resume"
 )
 
 // startPrefill sends SGLang's prefill leg in the background.
@@ -40,7 +43,7 @@ func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (
 	}
 	defer func() { closeLeg(response.Body, f) }()
 	if a.proxy.cfg.Protocol == SGLang && isEventStream(response) {
-		for events := a.newEventReader(a.prefiller, response.Body, memory); f == nil && !events.done; {
+		for events := a.newEventReader(a.prefiller, response, memory); f == nil && !events.done; {
 			_, f = events.next()
 			if f == nil {
 				f = events.reported
@@ -63,13 +66,13 @@ func (a *attempt) prefill(ctx context.Context, body []byte, memory *allowance) (
 	a.legs.mu.Lock()
 	a.legs.prefillDone, a.legs.prefilledAt, a.legs.usage = true, time.Now(), usage
 	running := a.ctx.Err() == nil
-	if running && !a.legs.committed && a.request.stream {
+	if running && !a.legs.committed && a.streams() {
 		a.watch.waiting.set(a.legs.prefilledAt)
 	} else if !a.legs.committed {
 		a.watch.waiting.clear()
 	}
 	a.legs.mu.Unlock()
-	refusal, wait := a.proxy.fleet.prefilled(a.placement, true, running && !a.request.stream)
+	refusal, wait := a.proxy.fleet.prefilled(a.placement, true, running && !a.streams())
 	if refusal != "" && running && !a.continues {
 		return answer, a.refuse(refusal, wait)
 	}
@@ -87,7 +90,7 @@ func (a *attempt) prefillerLost() {
 	switch {
 	case a.legs.committed || a.ctx.Err() != nil:
 	case a.legs.prefillDone && a.proxy.cfg.Protocol == SGLang:
-	case !a.legs.prefillDone || a.request.stream || end == nil:
+	case !a.legs.prefillDone || a.streams() || end == nil:
 		a.cancel(lost(a.prefiller))
 	case end.lastSeen.After(a.legs.prefilledAt):
 	case end.replaced: // the decoder was given the old run's engine id, and the new run may have answered
@@ -122,6 +125,9 @@ func (a *attempt) correctStreamUsage(chunk []byte) (out []byte) {
 	for line := range bytes.Lines(chunk) {
 		if data, ok := bytes.CutPrefix(line, []byte("data:")); ok {
 			out, line = append(out, "data:"...), a.correctUsage(data)
+			if before, body, after, wrapped := resume.WholeBody(bytes.TrimLeft(data, " ")); wrapped { // for an outer proxy
+				line = slices.Concat([]byte(" "), before, a.correctUsage(body), after)
+			}
 		}
 		out = append(out, line...)
 	}

@@ -28,6 +28,7 @@ func (f *fleet) protection(e *engine) (peers int, lack string) {
 		return 0, "no prefiller with its version of the weights is ready"
 	}
 	var reasons []string
+	var others []*engine
 	peers = max(e.inner-1, 0)
 	for _, other := range f.engines {
 		switch {
@@ -41,12 +42,25 @@ func (f *fleet) protection(e *engine) (peers int, lack string) {
 		case !f.sameModel(e, other):
 			reasons = append(reasons, "of another engine, model or checkpoint")
 		default:
-			peers++
+			peers, others = peers+1, append(others, other)
 		}
+	}
+	if lone := loneAdapters(e, others); len(others) == peers && peers > 0 && lone != nil {
+		return peers, "no other instance has its adapter " + strings.Join(lone, ", or ")
 	}
 	slices.Sort(reasons)
 	lack = "the other instances are " + strings.Join(slices.Compact(reasons), ", or ")
 	return peers, either(peers > 0, "", either(reasons == nil, "there is no other instance", lack))
+}
+
+// loneAdapters returns the adapters of an engine that none of the others lists.
+func loneAdapters(e *engine, others []*engine) (lone []string) {
+	for _, name := range e.offer.Adapters {
+		if !slices.ContainsFunc(others, func(other *engine) bool { return other.offer.Lists(name) }) {
+			lone = append(lone, name)
+		}
+	}
+	return lone
 }
 
 func agree(x, y string) bool { return x == y || x == "" || y == "" }

@@ -45,7 +45,7 @@ func (a *attempt) openStream(response *http.Response) *failure {
 	}
 	memory := a.streamAllowance()
 	a.atEnd(memory.release)
-	a.answer, a.events = response, a.newEventReader(a.decoder, response.Body, &memory)
+	a.answer, a.events = response, a.newEventReader(a.decoder, response, &memory)
 	a.events.beats.watch = &a.watch
 	a.hidesAborts = a.continuable && response.Header.Get(resume.Header) == ""
 	if a.drill != nil && !a.warming {
@@ -59,7 +59,9 @@ func (a *attempt) relay() (int, *failure) {
 	events := a.events
 	for done := false; !done; done = events.done {
 		began := time.Now()
-		if a.legs.committed {
+		if a.wrapped && a.stream.Obstacle() != "" { // no note shows its progress, as for a beam search
+			a.watch.waiting.clear()
+		} else if a.legs.committed {
 			a.watch.waiting.set(began.Add(-a.silence))
 		}
 		chunk, f := a.nextEvents()
@@ -132,7 +134,7 @@ func (a *attempt) recordProgress(now time.Time) {
 // pass processes a chunk of complete events from the decoder, and writes the result to the client. now is when the chunk arrived.
 func (a *attempt) pass(chunk []byte, now time.Time) (f *failure) {
 	events := a.events
-	if !a.answered() && events.reported != nil {
+	if !a.answered() && events.reported != nil && !a.wrapped { // there, a note may say more than the error
 		return events.reported
 	}
 	if events.complete && events.done && a.hidesAborts && a.mayHaveAborted() {
@@ -149,6 +151,9 @@ func (a *attempt) pass(chunk []byte, now time.Time) (f *failure) {
 	}
 	comments := onlyComments(chunk)
 	hasEvents := len(chunk) > 0 && !comments && (events.events > 0 || events.done)
+	if a.wrapped { // its first token begins the answer that the call holds back
+		chunk, comments, hasEvents = nil, false, recorded || events.done
+	}
 	if hasEvents || recorded {
 		a.firstEvent, a.lastEvent = cmp.Or(a.firstEvent, now), now
 	}

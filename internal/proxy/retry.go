@@ -31,6 +31,13 @@ func (c *call) attempts(ctx context.Context) *failure {
 					return f
 				}
 				refusal = either(last.refusal, last, refusal)
+				if continues && c.stream == nil && c.outer == "" { // it has started again
+					refusal = nil
+				}
+				continue
+			}
+			if stuck := c.holdsBack() && decision.Refusal == policy.NoInstance; stuck && p.fleet.couldStart(c) && c.startAgain() {
+				refusal = nil
 				continue
 			}
 			if decision.Refusal == policy.NoInstance {
@@ -97,7 +104,7 @@ func (c *call) unplaced(d policy.Decision, last *failure) *failure {
 		return c.refuse(d.Refusal, d.RetryAfter)
 	case !c.course.Waits() || last.refusal:
 		return last
-	case !c.answered():
+	case !c.answered() || c.holdsBack():
 		return p.noInstance()
 	case last.status == http.StatusServiceUnavailable || p.fleet.hasFitting(c):
 		return last

@@ -14,6 +14,7 @@ type InstanceStatus struct {
 	URL          string      `json:"url"`
 	Role         policy.Role `json:"role"`
 	Models       []string    `json:"models,omitempty"` // the model's names, followed by its adapters
+	Adapters     []string    `json:"adapters"`
 	State        string      `json:"state"`
 	Ready        bool        `json:"ready"`
 	Draining     bool        `json:"draining"`
@@ -49,6 +50,7 @@ func (f *fleet) status() []InstanceStatus {
 	for _, e := range f.engines {
 		s := InstanceStatus{Instance: e.URL, URL: e.URL, Role: e.role, Ready: e.ready(), Draining: e.offer.Leaving, Requests: e.requests}
 		s.Models, s.ReportsLoad, s.Plugin = slices.Concat(e.offer.Models, e.offer.Adapters), e.reports, e.replays
+		s.Adapters = append([]string{}, e.offer.Adapters...)
 		state := e.live.State()
 		s.State, s.Hung, s.Paused = state.String(), state == liveness.Hung, state == liveness.Paused
 		s.Moving, s.Store, s.FeaturesOff = e.moving.Load(), e.store, e.featuresOff

@@ -41,12 +41,22 @@ type eventReader struct {
 	reported *failure // the error that the engine has put into the stream
 
 	refusal resume.Refusal // set if the plugin has refused to continue the stream
+
+	wholeError func(*resume.Whole) *failure // nil if the event with a wrapped answer is only passed on
+	final      *resume.Whole                // that answer, once it has arrived
 }
 
-func (a *attempt) newEventReader(from *rank, body io.Reader, memory *allowance) *eventReader {
-	limit := a.proxy.cfg.MaxBody
-	return &eventReader{api: a.api, from: from.engine, body: body, memory: memory, limit: limit, tags: a.engineID.tags}
+func (a *attempt) newEventReader(from *rank, response *http.Response, memory *allowance) *eventReader {
+	r := &eventReader{api: a.api, from: from.engine, body: response.Body, memory: memory, limit: a.proxy.cfg.MaxBody, tags: a.engineID.tags}
+	if a.wrapped || a.outerWhole && from == a.prefiller {
+		r.wholeError = func(w *resume.Whole) *failure { return a.wholeError(from, response, w) }
+		r.limit += wrappingBytes
+	}
+	return r
 }
+
+// wrappingBytes is the room for the status and the headers in the event with a wrapped answer.
+const wrappingBytes = 64 << 10
 
 // next returns the next complete events, which are valid until the next call. They have neither heartbeats nor the
 // attempt's tags, so they may be empty.
@@ -135,6 +145,11 @@ func (r *eventReader) data(value []byte) *failure {
 	}
 	if !isObject(value) {
 		return invalidResponse(r.from, "an event is not a JSON object")
+	}
+	if r.wholeError != nil && resume.IsWhole(value) {
+		r.final, r.ending = resume.ParseWhole(value), true
+		r.reported, r.usage = cmp.Or(r.reported, r.wholeError(r.final)), r.api.outputTokens(r.final.Body)
+		return nil
 	}
 	kind := ""
 	if r.api.last != nil {

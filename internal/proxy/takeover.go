@@ -14,6 +14,8 @@ const (
 	streamMoved     = "moved"
 	streamRefused   = "refused" // it cannot be continued correctly
 	streamFailed    = "failed"  // no instance has taken it
+
+	streamRestarted = "restarted" // its client wants no stream, so it has started again
 )
 
 // trial is the state of a continuation or a switch that has not taken the stream over yet. Such an attempt works on a copy of the

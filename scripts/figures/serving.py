@@ -30,10 +30,10 @@ def replay(runs: list[Any]) -> Table:
 
 @benchmark(f"{PYTEST} bindings/engines/tests/bench_recording.py")
 def recording(runs: list[Any]) -> Table:
-    table = [["µs for each token", "not recorded", "recorded", "replayed"]]
+    table = [["µs for each token", "not recorded", "recorded", "replayed", "not streamed, not recorded", "not streamed, recorded"]]
     for engine in "vLLM", "SGLang":
         run = one(runs, engine=engine.lower())
-        table.append([engine, *(str(run[key]) for key in ("plain", "recorded", "replayed"))])
+        table.append([engine, *(str(run[key]) for key in ("plain", "recorded", "replayed", "whole", "whole, recorded"))])
     return table
 
 

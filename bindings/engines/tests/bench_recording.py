@@ -20,13 +20,13 @@ ENGINES = {
     "vllm": (VLLM, [*VLLM_FLAGS, f"--max-num-seqs={STREAMS}", "--max-num-batched-tokens=512"]),
     "sglang": (SGLang, [f"--max-running-requests={STREAMS}", "--max-total-tokens=16384"]),
 }
-RECORD, REPLAY = ({"X-Serry-Resume": mode, "X-Serry-Notes": "state"} for mode in ("record", "replay"))
+RECORD, REPLAY, WRAP = ({"X-Serry-Resume": mode, "X-Serry-Notes": "state"} for mode in ("record", "replay", "record-whole"))
 
 
 def answer(server, chat, headers):
     with protocol.call(f"{server.url}/v1/chat/completions", chat, headers) as response:
         text = response.read().decode()
-    assert '"length"' in text and (": serry chunk" in text) == (headers is RECORD)
+    assert '"length"' in text and (": serry chunk" in text) == (headers in (RECORD, WRAP))
     return text
 
 
@@ -46,7 +46,7 @@ def test_recording(tmp_path, engine):
         cost(server.wait(), CHAT, RECORD)
         notes = [line for line in answer(server, CHAT, RECORD).splitlines() if line.startswith(": serry chunk")]
         whole = CHAT | {"serry_resume": {"chunks": [json.loads(note.split(" ", 4)[4]) for note in notes]}}
-        modes = (CHAT, {}), (CHAT, RECORD), (whole, REPLAY)
+        modes = (CHAT, {}), (CHAT, RECORD), (whole, REPLAY), (CHAT | {"stream": False}, {}), (CHAT, WRAP)
         rounds = [[cost(server, *mode) for mode in modes] for _ in range(ROUNDS)]
-    plain, recorded, replayed = map(statistics.median, zip(*rounds, strict=True))
-    print("\n" + json.dumps({"engine": engine, "plain": plain, "recorded": recorded, "replayed": replayed}))
+    names, medians = ("plain", "recorded", "replayed", "whole", "whole, recorded"), map(statistics.median, zip(*rounds, strict=True))
+    print("\n" + json.dumps({"engine": engine} | dict(zip(names, medians, strict=True))))

@@ -9,6 +9,7 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
 import sessions
+import wholes
 from installs import ROOT, copy_model, package, variables
 from instances import INSIDE, PORTS, VLLM, SGLang, until
 
@@ -96,7 +97,7 @@ class Fleet(contextlib.ExitStack):
 
     def _serve(self, port=None):
         self._starts += 1
-        kind, flags = (VLLM, VLLM_FLAGS) if self._engine == "vllm" else (SGLang, ["--tool-call-parser=qwen"])
+        kind, flags = (VLLM, VLLM_FLAGS) if self._engine == "vllm" else (SGLang, ["--tool-call-parser=qwen", "--enable-metrics"])
         flags = flags + self._flags.format(models=self._folder, port=next(PORTS)).split()
         model, log = self._folder / self._model, self._folder / f"instance{self._starts}/log"
         return self.enter_context(kind(model, flags, log, self._env, port, preload=self._preload))
@@ -113,27 +114,60 @@ class Fleet(contextlib.ExitStack):
         name = 'serry_proxy_interrupted_streams_total{outcome="continued"} '
         return int(fetch(f"{self.url}/metrics").partition(name)[2].split()[0])
 
-    def check(self, kind):
-        """Kills the instance that serves one of REQUESTS in the middle of its answer."""
+    def revive(self):
+        """Replaces the instance that was killed, and returns the next victim and the next survivor."""
         self.instances = [self._serve(i.port).wait() if i.killed else i for i in reversed(self.instances)]
-        victim, survivor = self.instances
-        want = undisturbed(victim.url, kind)
-        position = want["usage"][0] + (60 if kind == "tool" else 24)  # a call takes 40 tokens to begin
+        return self.instances
+
+    @contextlib.contextmanager
+    def _killing(self, victim, survivor, position, ask):
+        """Calls ask in a thread, and yields its future when the victim has come to a position. Then it kills that."""
         self._until(self._ready)
-        before, got = self._continued(), {}
+        before = self._continued()
         with ThreadPoolExecutor(1) as pool, contextlib.ExitStack() as kill:
             kill.callback(victim.kill)
             victim.log.with_name("next").write_text(str(position))
             victim.log.with_name("next").rename(victim.log.with_name("gate"))
             fetch(f"{self.url}/instances/drain?url={survivor.url}", b"")
-            stream = pool.submit(chat, self.url, REQUESTS[kind], got)
-            held = victim.log.with_name("held")
-            self._until(lambda: stream.done() or held.exists() and (got.get("text") or got.get("tools")))
+            answer = pool.submit(ask)
+            self._until(lambda: answer.done() or victim.log.with_name("held").exists())
             fetch(f"{self.url}/instances/resume?url={survivor.url}", b"")
-            assert not stream.done(), stream.result()
+            yield answer
+            assert not answer.done(), answer.result()
+        answer.result()
+        self._until(lambda: self._continued() > before)
+
+    def check_whole(self, tokens=400):
+        """Kills an instance near the end of an answer that is not streamed. Returns the tokens that were generated twice."""
+        victim, survivor = self.revive()
+        path, body = wholes.requests(self._engine, [FREE | {"max_tokens": tokens, "logprobs": True}])[0]
+        want, done = wholes.ask(victim.url, path, body), tokens - 20
+        position = want[2]["usage"]["prompt_tokens"] + done - 1
+        self._until(self._ready)
+        before = generated(survivor)
+        with self._killing(victim, survivor, position, lambda: wholes.ask(self.url, path, body)) as answer:
+            pass
+        wholes.assert_equal(answer.result(), want)
+        self._until(lambda: generated(survivor) > before)
+        return generated(survivor) - before + (self._engine == "sglang") + done - tokens
+
+    def check(self, kind):
+        """Kills the instance that serves one of REQUESTS in the middle of its answer."""
+        victim, survivor = self.revive()
+        want = undisturbed(victim.url, kind)
+        position = want["usage"][0] + (60 if kind == "tool" else 24)  # a call takes 40 tokens to begin
+        got = {}
+        with self._killing(victim, survivor, position, lambda: chat(self.url, REQUESTS[kind], got)) as stream:
+            self._until(lambda: stream.done() or got.get("text") or got.get("tools"))
             assert got["text"] != want["text"]
         assert stream.result() == want
-        self._until(lambda: self._continued() > before)
+
+
+def generated(instance):
+    """Returns how many tokens an instance has generated. SGLang leaves out the one that ends a prefill."""
+    names = r'vllm:generation_tokens_total|sglang:realtime_tokens_total\S*mode="decode"'
+    values = re.findall(rf"(?m)^(?:{names})\S* (\S+)$", fetch(f"{instance.url}/metrics"))
+    return round(sum(map(float, values)))
 
 
 def undisturbed(url, kind):

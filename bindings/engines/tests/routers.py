@@ -68,10 +68,11 @@ class Stack(contextlib.ExitStack):
         server.until(lambda: get(server.url + ready) is not None)
         return server
 
-    def engine(self, weights="a", slots=0):
+    def engine(self, weights="a", slots=0, plugin=None):
+        """plugin is a folder with another release of _serry_plugin."""
         port = next(PORTS)
         command = [self._bin / "python", INSIDE / "mock_engine.py", "127.0.0.1", port, weights, slots]
-        return self.start(command, port)
+        return self.start(["env", f"PYTHONPATH={plugin}", *command] if plugin else command, port)
 
     def proxy(self, *flags):
         port = next(PORTS)

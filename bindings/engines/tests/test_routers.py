@@ -1,15 +1,12 @@
 """serry proxy before and behind real routers. The manual's table of routes must say what happens."""
 
-import contextlib
 import json
 import re
-import socket
-import socketserver
-import threading
 
 import pytest
 from installs import ROOT
 from kills import Fleet
+from relays import Relay
 from routers import Stack, Stream, continued, get, kill_busiest, serry
 
 pytestmark = pytest.mark.long
@@ -52,44 +49,10 @@ def test_a_router_as_an_instance_causes_a_warning(stack, router):
     assert "--router" not in stack.proxy(f"--instance={engine.url}").log.read_text()
 
 
-class Relay(socketserver.ThreadingTCPServer):
-    """Stands before an engine. While cutting is set, it breaks the next stream within its sixth event."""
-
-    daemon_threads, cutting = True, threading.Event()
-
-    def __init__(self, engine):
-        super().__init__(("127.0.0.1", 0), None)
-        self.engine, self.port = engine, self.server_address[1]
-        self.url = f"http://127.0.0.1:{self.port}"
-        threading.Thread(target=self.serve_forever, daemon=True).start()
-
-    def finish_request(self, client, _):
-        with socket.create_connection(("127.0.0.1", self.engine.port)) as server:
-            threading.Thread(target=self._copy, args=(client, server), daemon=True).start()
-            self._copy(server, client)
-
-    def _copy(self, source, target):
-        events = 0
-        with contextlib.suppress(OSError):
-            while data := source.recv(1 << 16):
-                for event in re.finditer(rb"data: {", data) if self.cutting.is_set() else ():
-                    if (events := events + 1) == 6:
-                        self.cutting.clear()
-                        target.sendall(data[: event.start()])
-                        threading.Event().wait(0.5)  # so that the client has a part
-                        target.sendall(event[0])
-                        raise OSError
-                target.sendall(data)
-        with contextlib.suppress(OSError):
-            target.shutdown(socket.SHUT_RDWR)
-
-
 @pytest.fixture(scope="module", params=["vllm", "sglang"])
 def fleet(request, tmp_path_factory):
     with Fleet(request.param, tmp_path_factory.mktemp(request.param)) as made:
         made.name, made.relays = request.param, [made.enter_context(Relay(i)) for i in made.start().instances]
-        for relay in made.relays:
-            made.callback(relay.shutdown)
         yield made
 
 
@@ -100,9 +63,9 @@ def outcome(url, proxy, path):
         print(path, plain.error)
         return "not served"
     before = continued(proxy)
-    Relay.cutting.set()
+    Relay.cut(b"data: {", 6, pause=0.5)
     (cut := Stream(url, path, 60, model="tiny")).join()
-    assert not Relay.cutting.is_set() and plain.result().startswith(cut.text)
+    assert not Relay.plans and plain.result().startswith(cut.text)
     if cut.error:
         assert cut.error["code"] == "stream_not_continuable", cut.error
         return "error"
@@ -114,8 +77,12 @@ def outcome(url, proxy, path):
 @pytest.mark.parametrize("router", ROUTERS)
 def test_every_route(stack, fleet, router, order):
     url, proxy = chain(stack, order, router, fleet.relays)
-    assert serry("drill", proxy.url).returncode == serry("status", proxy.url).returncode == 0
+    assert serry("status", proxy.url).returncode == 0
     got = [outcome(url, proxy, path) for path in PATHS if fleet.name == "sglang" or path != "/generate"]
     manual = (ROOT / "docs/reference/routers.md").read_text()
     row = re.search(rf"(?m)^\| {order} \| {ROUTERS[router]} [\d.]+ \| (.*) \|$", manual)[1]
     assert got == row.split(" | ")[: len(got)]
+    carried = [path for path, cell in zip(PATHS, got, strict=False) if cell == "yes"]
+    assert serry("drill", proxy.url).returncode == (0 if len(carried) == len(got) else 3)
+    if len(carried) < len(got):
+        assert serry("drill", proxy.url, "--routes", ",".join(carried)).returncode == 0

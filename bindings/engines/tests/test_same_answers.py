@@ -12,7 +12,7 @@ import pytest
 from installs import ROOT, copy_model, more_packages, package, variables
 from instances import INSIDE, VLLM, SGLang, until
 from kills import VLLM_FLAGS
-from routers import Stack, Stream
+from routers import Stack, Stream, serry
 
 pytestmark = pytest.mark.long
 
@@ -200,6 +200,13 @@ def test_every_route_is_compared():
     compared = {route.split()[-1] for calls in CALLS.values() for route, _ in calls}
     listed = (ROOT / "internal/proxy/clientroutes.txt").read_text().splitlines()
     assert {line for line in listed if line.startswith("/")} - compared == {*UNCOMPARED, "/v1/responses/*"}
+
+
+@pytest.mark.parametrize("stack", ["vllm, embeddings", "sglang, embeddings"], indirect=True, scope="module")
+def test_the_drill_skips_what_does_not_generate(stack):
+    drill = serry("drill", "--json", stack.front.url)
+    assert drill.returncode == 3 and json.loads(drill.stdout)["instances"][0].get("skipped"), drill.stdout
+    assert ask(stack.front, "/v1/embeddings", INPUT)[0] == 200
 
 
 generating = pytest.mark.parametrize("stack", ["vllm", "sglang"], indirect=True, scope="module")

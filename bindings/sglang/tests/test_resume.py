@@ -15,10 +15,12 @@ import protocol
 import pytest
 import routers
 import sessions
+import wholes
 from installs import copy_model
 from instances import PORTS
 from mooncake._library import serry_file
 from pools import request
+from relays import Relay
 from sglang_servers import START, Cluster, environment, post
 
 pytestmark = pytest.mark.long
@@ -149,6 +151,11 @@ def test_the_decoder_of_a_pair(cluster):
     rounds = Rounds(proxy, "pair")
     for cuts in "6", "40 70", "97":
         rounds.disturb(cuts)
+    relays = [cluster.enter_context(Relay(decoder)) for decoder in decoders]
+    relayed = Proxy(cluster, f"--protocol sglang --prefill {prefiller.url} {bootstrap} " + " ".join(f"--decode {r.url}" for r in relays))
+    requests = wholes.for_pairs(wholes.requests("sglang", [], model="m"))
+    wholes.check_cuts(relayed.url, Relay, requests)
+    assert relayed.continued() >= len(requests)
     rounds.kill(decoders[0])
 
 

@@ -6,13 +6,16 @@ import os
 import signal
 import subprocess
 import sys
+import types
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
 import protocol
 import pytest
+import wholes
 from installs import ROOT
 from instances import PATIENCE, PORTS, until
+from relays import Relay
 from resuming import END_OF_THOUGHT, FLAGS, MOONCAKE, PROGRAMS, continued, pair_flags, proxy, run
 from servers import CORES, direct, environment, get, needs_vllm, plain_server
 
@@ -88,6 +91,15 @@ def test_a_pair(resume_model, tmp_path, monkeypatch):
         results = run("real.py", url, "cuts")
         check(results)
         assert continued(url) >= 2 * len(results)
+
+        (tmp_path / "relayed").mkdir()
+        with (
+            Relay(types.SimpleNamespace(port=int(decoder.rpartition(":")[2]))) as relay,
+            proxy(tmp_path / "relayed", "--prefill", prefiller, bootstrap, "--decode", relay.url) as relayed,
+        ):
+            requests = wholes.for_pairs(wholes.requests("vllm", [], model="m"))
+            wholes.check_cuts(relayed, Relay, requests)
+            assert continued(relayed) >= len(requests)
 
         protocol.call(f"{prefiller}/update_weight_version", {"new_version": "2"}).close()
         with ThreadPoolExecutor(1) as pool:

@@ -11,7 +11,7 @@ import (
 )
 
 // tooLate is the Reason of the event GaveUp for a replacement that has no world to join.
-const tooLate = "its world has ended before a replacement could join, because the other ranks have finished"
+const tooLate = "the other ranks have finished before a replacement could join"
 
 // exit is the end of a rank's process.
 type exit struct {

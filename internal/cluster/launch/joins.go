@@ -21,7 +21,8 @@ func (l *Launcher) makeReports() {
 		return
 	}
 	var err error
-	if l.reports, err = os.MkdirTemp("", "serry-run-"); err != nil && l.cfg.MaxRestarts != 0 {
+	l.reports, err = os.MkdirTemp("", "serry-run-")
+	if err != nil && l.cfg.MaxRestarts != 0 {
 		l.cfg.Log.Warn("cannot create a temporary directory, so every failed join will cost a restart; set TMPDIR", "err", err)
 	}
 }

@@ -29,7 +29,7 @@ type Stage uint8
 const (
 	Unanswered Stage = iota
 	Opened           // status 200, and perhaps comments; an error must be an event
-	Answered         // part of the answer; another attempt can only continue it
+	Answered         // part of the answer, or the driver holds one back; another attempt continues it
 	Stranded         // the same, but its instance has failed, and no other one has taken over yet
 )
 
@@ -63,6 +63,7 @@ type Request struct {
 	retries   retries
 	lost      lostHost
 	move      move
+	stranding stranding
 
 	failed    time.Time          // when an attempt last failed
 	renewals  int                // how often the deadline was renewed since the stream last got new tokens
@@ -97,11 +98,29 @@ func (r *Request) Fail(now time.Time, a *Attempt, f Failure) {
 	if f.Cause == Errored {
 		r.errors = append(r.errors, streamError{incidents: incidents, tokens: f.Tokens})
 	}
+	if r.Stage == Answered {
+		r.stranding = stranding{f, incidents[0]}
+	}
 	if r.Stage >= Answered {
 		r.strand(now, f)
 	} else {
 		r.countRetry(now, f, incidents[0])
 	}
+}
+
+// stranding is the failure that has last taken an answer from its instance.
+type stranding struct {
+	Failure
+	incident *liveness.Incident
+}
+
+// StartAgain gives up the continuation of a stranded answer of which the client has got nothing. The failure then
+// counts as it would have before the first token, and instances that have refused the continuation may be used.
+func (r *Request) StartAgain(now time.Time) {
+	r.Stage, r.tokens, r.errors = Unanswered, 0, nil
+	r.deadline, r.backoff, r.nextRound = time.Time{}, 0, time.Time{}
+	r.setbacks = slices.DeleteFunc(r.setbacks, func(s setback) bool { return s.cause == Refused })
+	r.countRetry(now, r.stranding.Failure, r.stranding.incident)
 }
 
 // record reports a failure to its instances, and returns an incident for each target.

@@ -145,6 +145,7 @@ func (w *world) drawStorm() {
 	for range 3 + w.random.IntN(10) {
 		c := w.addClient(w.draw(0, 10), 10+w.random.IntN(100))
 		c.streamed, c.retries = !w.oneIn(4), w.random.IntN(3)
+		c.whole = c.streamed && c.id%3 == 2
 		if w.oneIn(10) {
 			c.fatalToken = choose(w.oneIn(4), 0, w.random.IntN(c.length))
 			c.effect = []condition{running, hung, raised, killed}[w.random.IntN(4)]
@@ -305,7 +306,7 @@ func TestSimulation(t *testing.T) {
 		}
 	}
 	require.Empty(t, violations)
-	for _, outcome := range []string{"continued", "moved", "overdue", "crashing", "own error", "exhausted", "no instance",
+	for _, outcome := range []string{"continued", "started again", "moved", "overdue", "crashing", "own error", "exhausted", "no instance",
 		"less room", "unrouted", "rerouted", "ambiguous", "lost", "hurried", "long wait", "spared", "cleared"} {
 		require.Positive(t, seen[outcome], outcome)
 	}

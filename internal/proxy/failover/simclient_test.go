@@ -12,7 +12,8 @@ type client struct {
 	w        *world
 	id       byte
 	arrives  time.Time
-	streamed bool
+	streamed bool // between the engine and the proxy
+	whole    bool // the client gets nothing before the end, so a streamed answer can start again
 	length   int
 	retries  int
 
@@ -51,14 +52,14 @@ func (c *client) meetsLookalike() {
 func (c *client) strike(j *job) {
 	e := j.engine
 	if c.effect == running {
-		j.fail(choose(c.streamed, Errored, Other))
+		j.fail(choose(c.streamed && !c.whole, Errored, Other))
 		if c.w.now.Before(e.late) { // no check shows in time that the instance has survived
 			c.meetsLookalike()
 		}
 		c.erred = slices.DeleteFunc(append(c.erred, j), func(j *job) bool {
 			return j == c.moving || !j.engine.disturbed.Before(j.sent)
 		})
-		c.w.require(!c.streamed || len(c.erred) <= 2, "S2: a request's own error was tried a third time")
+		c.w.require(!c.streamed || c.whole || len(c.erred) <= 2, "S2: a request's own error was tried a third time")
 		return
 	}
 	if c.w.router != nil && c.effect == killed && (j.unopened() || !c.streamed) {
@@ -111,9 +112,26 @@ func (c *client) place() {
 		resuming := slices.ContainsFunc(w.engines, func(e *engine) bool { return e.live.State() == liveness.Paused })
 		step = c.course.Unplaced(w.now, choose(resuming, Resuming, Unknown))
 	}
+	if c.holdsBack() && (step == NoInstance || step == Exhausted) && c.hasRefusals() {
+		c.startAgain()
+		return
+	}
 	if step != Wait {
 		c.giveUp(step)
 	}
+}
+
+func (c *client) holdsBack() bool { return c.whole && c.course.Stage >= Answered }
+
+func (c *client) hasRefusals() bool {
+	return slices.ContainsFunc(c.course.setbacks, func(s setback) bool { return s.cause == Refused })
+}
+
+func (c *client) startAgain() {
+	c.w.trace("request", c.id, "starts again")
+	c.w.seen["started again"]++
+	c.course.StartAgain(c.w.now)
+	c.tokens = 0
 }
 
 func (c *client) giveUp(step Step) {
@@ -315,6 +333,9 @@ func (c *client) relay() {
 		c.current = nil
 		if !c.ended {
 			c.course.Fail(w.now, j.Attempt, f)
+			if c.holdsBack() && (f.Cause == Other || f.Cause == Refused && w.router != nil) {
+				c.startAgain()
+			}
 		}
 		return
 	}

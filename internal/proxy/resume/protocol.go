@@ -12,6 +12,13 @@ package resume
 //   - X-Request-Id-Serry-Heartbeat in a streamed request: The seconds between two comments ": serry-heartbeat STALLED".
 //     The first of those promises the others. STALLED is the seconds for which the engine has been stuck or the
 //     request has waited for KV blocks, or "?". Release 0.4.0 has no heartbeats.
+//   - record-whole, replay-whole as X-Serry-Resume, with "stream": true in the body: The client wants no stream. The
+//     plugin sets that field to false, and answers with its comments, one event of the form
+//     {"serry_whole":{"status":200,"headers":{...}},"body":JSON} and [DONE]. "text" takes the place of "body" for one
+//     that is not a line of JSON. An error from before the first comment may come as it is. Release 0.4.0 refuses these
+//     values with status 400, without running the request.
+//   - X-Serry-Whole: 1, for /health and in the answer to such a request. Through a router, any answer announces it
+//     with a last word "whole" in X-Serry-Instance.
 //   - serry_answer in an error event: The engine's own error response, if the plugin had already begun the stream.
 //   - X-Serry-Report in a health check: 1: the plugin answers without waiting for the scheduler, and with status
 //     200 in a pause or a drain.

@@ -23,7 +23,7 @@ var listeners = map[string][]string{
 	"internal/transport/peernet/listen.go":                     {"A rank", "A transfer engine, or a client of the store", "`serry master`"},
 	"internal/transport/peernet/endpoint.go":                   {"A rank", "A transfer engine, or a client of the store"},
 	"internal/observe/exits/watcher.go":                        {"`serry run`"},
-	"internal/lanes/outboxes.go":                               {"A buffer with `SERRY_EP_KERNELS`"},
+	"internal/lanes/handout.go":                                {"A buffer with `SERRY_EP_KERNELS`"},
 	"internal/observe/metrics/server.go":                       {"Metrics"},
 	"bindings/internal/mooncake/engine.go":                     {"`mooncake.engine`"},
 	"bindings/mooncake/src/mooncake/_store/web.py":             {"`mooncake_client`", "The HTTP server of `mooncake.store`"},

@@ -1,7 +1,8 @@
 """mock_engine.py HOST PORT WEIGHTS [SLOTS]: a model that counts, behind the plugins' real middleware.
 
 It runs SLOTS requests at a time, and queues the others. The prompt "crash" ends it at its tenth token.
-GET /running has its number of requests, and /received all so far. After GET /hang it makes no more steps.
+GET /running has its number of requests, /received all so far, and /tokens what it has generated.
+After GET /hang it makes no more steps.
 """
 
 import asyncio
@@ -17,7 +18,7 @@ from _serry_plugin import middleware, session, state
 
 HOST, PORT, WEIGHTS, *SLOTS = sys.argv[1:]
 MODEL = state.Model("config", WEIGHTS, "", None)
-PAGES = {"/health": {}, "/hang": {}, "/version": {"version": "0.32.0"}, "/running": 0, "/received": 0}
+PAGES = {"/health": {}, "/hang": {}, "/version": {"version": "0.32.0"}, "/running": 0, "/received": 0, "/tokens": 0}
 PAGES["/v1/models"] = {"object": "list", "data": [{"id": "m", "object": "model", "owned_by": "vllm"}]}
 hung, slots = [], asyncio.Semaphore(int(*SLOTS) or 10000)
 
@@ -40,6 +41,9 @@ async def generate(request, write, gone):
             if current:
                 current.note_state(MODEL)
                 current.note(f"chunk 1 {i}")
+                if getattr(current, "whole", False):  # the plugin may be of an earlier release
+                    await current.flush()
+            PAGES["/tokens"] += 1
         choice = {"index": 0, "text": f"{i} ", "finish_reason": "length" if i == length - 1 else None}
         await write(f"data: {json.dumps({'id': name, 'model': 'm', 'choices': [choice]})}\n\n")
     await write("data: [DONE]\n\n")
@@ -54,7 +58,7 @@ async def app(scope, receive, send):
 
     if scope["path"] == "/hang":
         hung.append(time.monotonic())
-    if scope["method"] == "GET":
+    if scope["method"] == "GET" or scope["path"].endswith("/render"):  # vllm-router asks for a prompt's tokens there
         await begin(200 if scope["path"] in PAGES else 404, b"application/json")
         return await write(json.dumps(PAGES.get(scope["path"])), False)
     request = json.loads(await middleware._read(receive))
@@ -68,7 +72,8 @@ async def app(scope, receive, send):
     PAGES["/running"] -= 1
     if not request.get("stream"):
         await begin(200, b"application/json")
-        await write(json.dumps({"choices": [{"index": 0, "text": "", "finish_reason": "length"}]}))
+        text = "".join(f"{i} " for i in range(request.get("max_tokens") or request["max_completion_tokens"]))
+        await write(json.dumps({"choices": [{"index": 0, "text": text, "finish_reason": "length"}]}))
     await write("", False)
 
 

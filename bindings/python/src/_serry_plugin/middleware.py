@@ -11,6 +11,7 @@ from typing import Any
 
 from . import features, heartbeat, session, state
 from .session import Message, Record, Send
+from .whole import WholeSession
 
 Receive = Callable[[], Awaitable[Message]]
 Headers = list[tuple[bytes, bytes]]
@@ -31,6 +32,8 @@ ALIAS = b"x-request-id-serry"
 """Repeats HEADER, for routers that forward only some headers. The proxy sends it only through a router."""
 INSTANCE = b"x-serry-instance"
 """Tells the proxy which server a router has chosen: its address, and a word that changes when it restarts."""
+WHOLE = b"x-serry-whole"
+"""Announces that an answer which is not streamed can be wrapped in a stream, and marks one that is."""
 FIELD = "serry_resume"
 SESSION = "serry_session"
 """The key of a request's session in its ASGI scope."""
@@ -86,22 +89,28 @@ class Middleware(abc.ABC):
         keeps_state = HEADER not in headers or b"state" in headers.get(NOTES, b"").replace(b",", b" ").split()
         record, app = Record([], []), scope["app"]
         if routed := ALIAS in headers:
-            name = "{}:{} {}".format(*scope.get("server") or ("", 0), self._run)
+            name = "{}:{} {} whole".format(*scope.get("server") or ("", 0), self._run)
             send = _with_headers(send, [(INSTANCE, name.encode()), (b"x-accel-buffering", b"no")])
+        mode, whole = mode.removesuffix(b"-whole"), mode.endswith(b"-whole")
         try:
-            if mode == b"replay":
-                request, record = parse(await _read(receive), self.decode_chunk)
+            if mode not in (b"record", b"replay"):
+                raise ValueError(f"the header {HEADER.decode()} must be record or replay")
+            if mode == b"replay" or whole:
+                body = await _read(receive)
+                request, record = parse(body, self.decode_chunk) if mode == b"replay" else (_object(body), record)
+                whole = whole and request.get("stream") is True  # a router makes a prefiller's request of it
+                if whole:
+                    request["stream"] = False
                 self.prepare_replay(scope["path"], request, record)
                 if record.items:
                     send = _keeping_item_ids(app, request.get("request_id"), record.items, send)
                 scope, receive = _with_body(scope, receive, json.dumps(request).encode())
-            elif mode != b"record":
-                raise ValueError(f"the header {HEADER.decode()} must be record or replay")
         except ValueError as error:
             bad = {"message": f"cannot resume the stream: {error}", "type": "BadRequestError", "code": 400}
             return await session.send_error(send, 400, bad)
         send = _with_headers(send, _ANNOUNCEMENT if keeps_state else _ANNOUNCEMENT[:1])
-        begun = session.Session(scope["path"], send, record, keeps_state)
+        kind = WholeSession if whole else session.Session
+        begun = kind(scope["path"], _with_headers(send, [(WHOLE, PROTOCOL)]) if whole else send, record, keeps_state)
         begun.prefillers_weights = headers.get(session.WEIGHTS, b"").decode(errors="replace")
         scope[SESSION], token = begun, session.current.set(begun)
         opens, seconds = routed and self.opens_late(app), heartbeat.interval(headers.get(heartbeat.HEADER))
@@ -110,8 +119,8 @@ class Middleware(abc.ABC):
                 if opens and mode == b"replay":
                     await begun.open()
                 await self._app(scope, receive, begun.send)
-        except Exception:
-            await begun.fail()
+        except Exception as error:
+            await begun.fail(scope, receive, error)
             raise
         finally:
             session.current.reset(token)
@@ -123,7 +132,7 @@ class Middleware(abc.ABC):
         headers = report or self.health(scope["app"])
         if features.OFF:
             headers = [*headers, (OFF, ",".join(features.OFF).encode())]
-        send = _with_headers(send, headers if "streams" in features.OFF else _ANNOUNCEMENT + headers)
+        send = _with_headers(send, headers if "streams" in features.OFF else [*_ANNOUNCEMENT, (WHOLE, PROTOCOL), *headers])
         if report is None:
             return await self._app(scope, receive, send)
         await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", b"0")]})
@@ -136,13 +145,21 @@ def state_headers(stalled: float, paused: bool, draining: bool) -> Headers:
     return [(STALLED, f"{stalled:.1f}".encode()), *([(STATE, name)] if name else [])]
 
 
-def parse(body: bytes, decode_chunk: Callable[[Any], Any]) -> tuple[Message, Record]:
-    """Splits a body into the client's request and the record of its stream. It raises ValueError."""
+def _object(body: bytes) -> Message:
+    """Raises ValueError unless a body is a JSON object."""
     try:
         request = json.loads(body)
     except RecursionError:
         raise ValueError("the body is nested too deeply") from None
-    record = request.pop(FIELD, None) if isinstance(request, dict) else None
+    if not isinstance(request, dict):
+        raise ValueError("the body is not a JSON object")
+    return request
+
+
+def parse(body: bytes, decode_chunk: Callable[[Any], Any]) -> tuple[Message, Record]:
+    """Splits a body into the client's request and the record of its stream. It raises ValueError."""
+    request = _object(body)
+    record = request.pop(FIELD, None)
     if not isinstance(record, dict) or not isinstance(record.get("chunks"), list):
         raise ValueError(f"the body has no list {FIELD}.chunks")
     items = record.get("items", [])

@@ -38,8 +38,11 @@ class Record(NamedTuple):
 class Session:
     """In a stream, notes reach the proxy as comments, before the events that follow from them.
 
-    An answer that is not streamed has no place for notes. After an abort or a refusal, an error replaces it.
+    An answer that is neither streamed nor wrapped has no place for notes. After an abort or a refusal, an error replaces it.
     """
+
+    whole = False
+    """The route gives one answer at the end, but its generations are recorded like streamed ones."""
 
     def __init__(self, path: str, send: Send, record: Record, keeps_state: bool) -> None:
         self.path = path
@@ -155,7 +158,7 @@ class Session:
         if self._streaming and self._between_events and not self._ended:
             await self._send({"type": "http.response.body", "body": comment, "more_body": True})
 
-    async def fail(self) -> None:
+    async def fail(self, scope: Message, receive: Any, error: Exception) -> None:
         """Answers for a route that has raised. The server would give status 500, but cannot once the stream is open."""
         if self._opened:
             await send_error(self.send, 500, {"message": "Internal Server Error", "type": "server_error", "code": 500})

@@ -27,6 +27,7 @@ type Client struct {
 	URL             string // a result of ParseURL
 	AdminToken, Key string
 	Timeout         time.Duration // for each request
+	Routes          []string      // a result of ParseRoutes; nil for all
 }
 
 // ParseURL returns a proxy's root. It also accepts HOST:PORT, and the base URL of an OpenAI client.
@@ -90,19 +91,27 @@ func (c *Client) Instances(ctx context.Context) (rows []proxy.InstanceStatus, er
 	return slices.CompactFunc(rows, func(a, b proxy.InstanceStatus) bool { return a.URL == b.URL && a.Role == b.Role }), nil
 }
 
-// models returns the models to ask an instance for. A router may have several.
-func (c *Client) models(ctx context.Context, row proxy.InstanceStatus) (names []string, err error) {
+// model is a name that clients may ask for.
+type model struct {
+	name    string
+	adapter bool
+}
+
+// models returns an instance's model and its adapters. A router may have several models.
+func (c *Client) models(ctx context.Context, row proxy.InstanceStatus) (models []model, err error) {
 	if len(row.Models) > 0 {
-		return row.Models[:1], nil
+		models = []model{{name: row.Models[0]}}
+		for _, name := range row.Adapters {
+			models = append(models, model{name, true})
+		}
+		return models, nil
 	}
 	status, answer, err := c.call(ctx, "/v1/models", c.Key, nil)
-	for _, model := range gjson.GetBytes(answer, "data").Array() {
-		if model.Get("parent").Str == "" {
-			names = append(names, model.Get("id").Str)
-		}
+	for _, listed := range gjson.GetBytes(answer, "data").Array() {
+		models = append(models, model{listed.Get("id").Str, listed.Get("parent").Str != ""})
 	}
-	if err == nil && names == nil {
+	if err == nil && models == nil {
 		err = fmt.Errorf("/v1/models has status %d and lists no model", status)
 	}
-	return names, err
+	return models, err
 }

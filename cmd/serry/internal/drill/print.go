@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"text/tabwriter"
 	"unicode"
@@ -18,23 +19,49 @@ func plain(text string) string { return strings.Join(strings.FieldsFunc(text, un
 // Print writes the report for a person.
 func (r Report) Print(out io.Writer) {
 	line := func(format string, a ...any) { fmt.Fprintln(out, plain(fmt.Sprintf(format, a...))) }
-	protected := 0
+	drilled, failed := map[string]bool{}, map[string]bool{}
+	several := slices.ContainsFunc(r.Instances, func(other Result) bool { return other.Model != r.Instances[0].Model })
 	for _, result := range r.Instances {
-		if result.OK {
-			protected++
-			line("ok    %s", result.Instance)
-		} else {
-			line("FAIL  %s: %s", result.Instance, result.Problem)
+		name := result.Instance
+		if several && result.Model != "" {
+			name += " (" + result.Model + ")"
+		}
+		switch {
+		case result.Skipped:
+			line("skip  %s", name)
+		case result.OK:
+			drilled[result.Instance] = true
+			line("ok    %s", name)
+		default:
+			drilled[result.Instance], failed[result.Instance] = true, true
+			line("FAIL  %s: %s", name, result.Problem)
 			line("      To do: %s.", result.Advice)
 		}
-		for _, s := range result.Streams {
-			line("      %-6s  %s", s.Kind, s.summary())
+		for _, s := range result.distinct() {
+			form := map[bool]string{false: "stream", true: "whole"}[s.Whole]
+			line("      %-20s  %-6s  %-6s  %s", s.Route, form, s.Kind, s.summary())
 		}
 		if result.Remark != "" {
 			line("      Note: %s.", result.Remark)
 		}
 	}
-	line("The streams of %d of %d instances are protected.", protected, len(r.Instances))
+	line("The streams of %d of %d instances are protected.", len(drilled)-len(failed), len(drilled))
+	if r.Remark != "" {
+		line("Note: %s.", r.Remark)
+	}
+}
+
+// distinct returns one stream for each test: one that has failed, or else the first.
+func (r Result) distinct() (streams []Stream) {
+	for _, s := range r.Streams {
+		i := slices.IndexFunc(streams, func(other Stream) bool { return other.Test == s.Test })
+		if i < 0 {
+			streams = append(streams, s)
+		} else if s.Error != "" || s.Invalid != "" {
+			streams[i] = s
+		}
+	}
+	return streams
 }
 
 func (s Stream) summary() string {
@@ -42,6 +69,8 @@ func (s Stream) summary() string {
 	switch {
 	case s.Error != "":
 		return "lost"
+	case s.Whole && s.From == "" && !s.Rejected:
+		return "not recorded"
 	case !s.Cut:
 		return "skipped: " + s.Unchecked
 	case s.Invalid != "":

@@ -3,7 +3,6 @@ package drill
 import (
 	"bytes"
 	"context"
-	"crypto/rand"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -18,61 +17,35 @@ import (
 	"github.com/serry-project/serry/internal/proxy"
 )
 
-type object = map[string]any
-
-var kinds = []string{"text", "tool", "schema"}
-
-const toolName = "report_weather"
-
-// fields has the values that the schema allows. They bound the answer of any model.
-var fields = map[string][]string{
-	"city": {"Buenos Aires", "Kuala Lumpur"}, "sky": {"mostly sunny", "partly cloudy"}, "wind": {"light breeze", "strong gale"},
-}
-
-// request returns a chat. Each begins differently, so that a router which goes by prefixes spreads them.
-func request(kind, model string) []byte {
-	properties := object{}
-	for name, values := range fields {
-		properties[name] = object{"type": "string", "enum": values}
-	}
-	schema := object{"type": "object", "properties": properties, "additionalProperties": false}
-	schema["required"] = []string{"city", "sky", "wind"}
-	body := object{"model": model, "stream": true, "temperature": 0, "max_tokens": 192}
-	body["messages"] = []object{{"role": "user", "content": rand.Text()[:8] + ": Make up a weather report, as JSON."}}
-	body["chat_template_kwargs"] = object{"enable_thinking": false, "thinking": false}
-	switch kind {
-	case "text":
-		body["max_tokens"], body["ignore_eos"] = 32, true
-	case "tool":
-		body["tools"] = []object{{"type": "function", "function": object{"name": toolName, "parameters": schema, "strict": true}}}
-		body["tool_choice"] = object{"type": "function", "function": object{"name": toolName}}
-	case "schema":
-		body["response_format"] = object{"type": "json_schema", "json_schema": object{"name": "weather", "schema": schema}}
-	}
-	encoded, _ := json.Marshal(body)
-	return encoded
-}
-
 // Stream is the outcome of one request.
 type Stream struct {
-	Kind string `json:"kind"`
+	Test
 	proxy.DrillReport
 	Invalid   string `json:"invalid,omitempty"`   // what the cut has broken in the answer
 	Unchecked string `json:"unchecked,omitempty"` // why the answer shows nothing; that is no failure
+	Rejected  bool   `json:"rejected,omitempty"`  // the instance does not serve such a request
 }
 
-// answer is what a client makes of a stream.
+// answer is what a client makes of a response.
 type answer struct {
 	report                           proxy.DrillReport
 	content, tool, arguments, finish string
-	done                             bool
+	done, reported                   bool
 }
+
+var lastEvents = []string{"message_stop", "response.completed", "response.incomplete"}
 
 func parse(body []byte) (a answer) {
 	a.report.Error = "the proxy has sent no report: " + gjson.GetBytes(body, "error.message").Str
+	if whole, _, _ := bytes.Cut(body, []byte("\n"+proxy.DrillNote)); json.Valid(whole) {
+		choice := gjson.GetBytes(whole, "choices.0")
+		call := choice.Get("message.tool_calls.0.function")
+		a.content, a.tool, a.arguments = choice.Get("message.content").Str, call.Get("name").Str, call.Get("arguments").Str
+		a.finish, a.done = choice.Get("finish_reason").Str, !gjson.GetBytes(whole, "error").IsObject()
+	}
 	for line := range bytes.Lines(body) {
 		if report, ok := bytes.CutPrefix(line, []byte(proxy.DrillNote)); ok && json.Valid(report) {
-			a.report = proxy.DrillReport{}
+			a.report, a.reported = proxy.DrillReport{}, true
 			_ = json.Unmarshal(report, &a.report)
 		}
 		if data, ok := bytes.CutPrefix(line, []byte("data:")); ok {
@@ -81,7 +54,7 @@ func parse(body []byte) (a answer) {
 			a.tool += choice.Get("delta.tool_calls.#(index==0).function.name").Str
 			a.arguments += choice.Get("delta.tool_calls.#(index==0).function.arguments").Str
 			a.finish += choice.Get("finish_reason").Str
-			a.done = string(bytes.TrimSpace(data)) == "[DONE]"
+			a.done = string(bytes.TrimSpace(data)) == "[DONE]" || slices.Contains(lastEvents, gjson.GetBytes(data, "type").Str)
 		}
 	}
 	return a
@@ -90,11 +63,11 @@ func parse(body []byte) (a answer) {
 var errTruncated = errors.New("the model has reached the limit on tokens before the end of its JSON")
 
 // check returns what is wrong with an answer. Its tokens may differ from those of an undisturbed one.
-func (a answer) check(kind string) error {
-	text := a.content
+func (a answer) check(t Test) error {
+	text, kind := a.content, t.Kind
 	switch {
-	case !a.done || a.finish == "":
-		return errors.New("the stream has no end")
+	case !a.done || t.Route == chats && a.finish == "":
+		return errors.New("the answer has no end")
 	case kind == "text":
 		return nil
 	case kind == "tool":
@@ -118,27 +91,43 @@ func (a answer) check(kind string) error {
 	return nil
 }
 
-// stream sends one request to an instance, and has the proxy cut it.
-func (c *Client) stream(ctx context.Context, instance, kind, model string) Stream {
-	path, body := "/instances/drill?url="+url.QueryEscape(instance), request(kind, model)
+// rejections are the statuses with which an engine or a router says that it does not serve a request.
+var rejections = []int{http.StatusBadRequest, http.StatusNotFound, http.StatusMethodNotAllowed,
+	http.StatusUnprocessableEntity, http.StatusNotImplemented}
+
+const tooShort = "the answer was too short to cut"
+
+// stream sends a request to an instance, and has the proxy cut it. A text that was too short gets more tries.
+func (c *Client) stream(ctx context.Context, instance string, t Test, model string) (s Stream) {
+	for range 4 {
+		s = c.try(ctx, instance, t, model)
+		if s.Unchecked != tooShort || t.Kind != "text" || s.From == "" {
+			break
+		}
+	}
+	return s
+}
+
+func (c *Client) try(ctx context.Context, instance string, t Test, model string) Stream {
+	path, body := "/instances/drill?"+url.Values{"url": {instance}, "route": {t.Route}}.Encode(), t.request(model)
 	status, text, err := c.call(ctx, path, c.AdminToken, body)
 	got := parse(text)
-	s := Stream{Kind: kind, DrillReport: got.report}
-	switch wrong := got.check(kind); {
+	s := Stream{Test: t, DrillReport: got.report}
+	switch wrong := got.check(t); {
 	case err != nil:
 		s.Error = err.Error()
-	case status == http.StatusBadRequest && kind != "text":
-		s.Error, s.Unchecked = "", "the engine rejects the request: "+s.Error
+	case slices.Contains(rejections, status) && got.reported && !s.Cut:
+		s.Rejected, s.Error, s.Unchecked = true, "", "the engine rejects the request: "+s.Error
 	case s.Error != "":
 	case !s.Cut:
-		s.Unchecked = "the answer was too short to cut"
+		s.Unchecked = tooShort
 	case wrong == errTruncated:
 		s.Unchecked = wrong.Error()
 	case wrong != nil:
 		s.Invalid = wrong.Error()
 		_, text, _ = c.call(ctx, path+"&cut=false", c.AdminToken, body)
 		control := parse(text)
-		if err := control.check(kind); control.report.Error == "" && err != nil && err != errTruncated {
+		if err := control.check(t); control.report.Error == "" && err != nil && err != errTruncated {
 			s.Invalid, s.Unchecked = "", "the answer is not valid without a cut either"
 		}
 	}

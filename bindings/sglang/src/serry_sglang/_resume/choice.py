@@ -103,6 +103,8 @@ class Choice:
 
         shown = chunk if self._incremental else passed
         meta = like["meta_info"] | passed.counts
+        if meta.get("cached_tokens"):  # a prefiller takes the earlier output for a part of the prompt
+            meta["cached_tokens"] = min(meta["cached_tokens"], meta["prompt_tokens"])
         meta["finish_reason"], meta["completion_tokens"], meta["reasoning_tokens"] = chunk.finish, len(passed.tokens), passed.reasoning
         if not _LOGPROBS.isdisjoint(meta):
             meta |= {name: shown.logprobs.get(name, []) for name in OUTPUT_LOGPROBS if name in meta}

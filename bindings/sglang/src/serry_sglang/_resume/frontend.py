@@ -13,7 +13,7 @@ from _serry_plugin.session import Session, current
 from _serry_plugin.state import Model, Prompt, check_model, lack_of_room
 from _serry_plugin.versions import MIXED
 
-from . import messages, sampling
+from . import messages, sampling, whole
 from .choice import Choice, Output
 from .chunks import Chunk
 
@@ -117,6 +117,8 @@ class Generation:
         session, finished = self._session, choice.index in self._finished
         if not finished and not self._obstacle:
             self._follow(choice)
+        if session.whole and choice.state.customized_info_accumulated and choice.index not in self._advanced:
+            session.note("obstacle its model adds information that is not recorded")
         if self._obstacle:
             if not self._advanced:
                 session.note(f"obstacle {self._obstacle}")
@@ -177,12 +179,19 @@ def patch_manager(module: Any) -> None:
 
     @functools.wraps(generate)
     def generate_request(self: Any, obj: Any, *more: Any, **named: Any) -> Any:
-        outputs = generate(self, obj, *more, **named)
         if (session := current.get()) is None or not isinstance(obj, module.GenerateReqInput):
-            return outputs
+            return generate(self, obj, *more, **named)
+        if not self.is_generation:  # SGLang's scheduler would crash, and a drill behind a router cannot know that
+            raise ValueError("this model does not generate")
+        obstacle = whole.obstacle(obj) if session.whole else ""
+        if session.whole and not obstacle:
+            obj.stream = True
         generation = Generation(session, self, bool(obj.stream))
         session.generations[str(obj.rid)] = session.generations[""] = generation  # the latter is the running one
-        return generation.record(outputs, str(obj.rid))
+        outputs = generation.record(generate(self, obj, *more, **named), str(obj.rid))
+        if not session.whole:
+            return outputs
+        return whole.announced(session, obstacle, outputs) if obstacle else whole.merged(self, outputs)
 
     async def prepare(self: Any, request: Any) -> None:
         self.serry_identity.read()  # the first request is SGLang's own, which warms the server up

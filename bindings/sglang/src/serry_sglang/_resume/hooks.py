@@ -72,6 +72,7 @@ _STREAMS_HOOKS = (
     Hook(_MANAGER, "TokenizerManager._send_one_request", "self tokenized_obj", "_skip_dispatch_if_aborted"),
     Hook(_MANAGER, "TokenizerManager._send_batch_request", "self tokenized_objs", "_drop_aborted_before_dispatch"),
     Hook(_MANAGER, "TokenizerManager._skip_dispatch_if_aborted", uses="abort_sent rid_to_state"),
+    Hook(_MANAGER, "TokenizerManager._coalesce_streaming_chunks", "self out_list rid"),
     Hook(_MANAGER, "TokenizerManager._stream_one_response", uses="incremental_streaming_output"),
     Hook(_MANAGER, "TokenizerManager._handle_batch_output", uses="update_request_stats update_request_meta_info append_text output_ids"),
     Hook(_MANAGER, "TokenizerManager.update_request_meta_info", "self meta_info state customized_info index"),

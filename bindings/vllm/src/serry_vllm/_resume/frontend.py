@@ -20,7 +20,7 @@ from vllm.logprobs import Logprob
 from vllm.sampling_params import RequestOutputKind
 from vllm.v1.engine import EngineCoreOutput, FinishReason
 
-from . import core, identity, sampling, steps, versions
+from . import core, identity, sampling, steps, versions, whole
 from .chunks import FINISH_REASONS, Chunk, Position, encode_tokens
 
 _LEAST_LOGPROB = -9999.0  # which vLLM's routes report in place of anything less
@@ -55,7 +55,7 @@ class Generation:
             return "it uses beam search"
         if self._prompt > 0 and not self._session.path.endswith("/v1/completions"):  # only that route takes several prompts
             return "the instance has run a tool for it"
-        return sampling.obstacle(self._config, params)
+        return sampling.obstacle(self._config, params) or (whole.obstacle(self._config) if self._session.whole else "")
 
     async def record(self, outputs: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
         """Passes the outputs on to the route, and tells the proxy of the new ones."""
@@ -64,6 +64,8 @@ class Generation:
             async with contextlib.aclosing(outputs):
                 if session.earlier or session.keeps_state and self._streamed:
                     await self._identify()
+                if session.whole and self._obstacle:
+                    await session.flush()
                 if session.continues and self._streamed:  # adding the request detokenizes its whole record
                     await session.await_turn()
                 async for output in outputs:
@@ -83,7 +85,7 @@ class Generation:
                     self._note(output)
                     yield output
         except GracefulHTTPError:  # the queue has filled up since the route checked it
-            if self._streamed and not session.path.endswith("/completions"):  # other streams would break off, as in a crash
+            if self._streamed and not (session.whole or session.path.endswith("/completions")):  # others would break off, as in a crash
                 session.abort()
                 await session.flush()
             raise
@@ -268,11 +270,13 @@ def patch_generate(module: Any) -> None:
 
     @functools.wraps(original)
     def generate(self: Any, prompt: Any, sampling_params: Any, request_id: str, *more: Any, **named: Any) -> Any:
-        outputs = original(self, prompt, sampling_params, request_id, *more, **named)
         if (session := current.get()) is None:
-            return outputs
-        session.generations[request_id] = generation = Generation(session, self, sampling_params, named.get("lora_request"))
-        return generation.record(outputs)
+            return original(self, prompt, sampling_params, request_id, *more, **named)
+        merges = session.whole and sampling_params.output_kind == RequestOutputKind.FINAL_ONLY
+        params = whole.in_deltas(sampling_params) if merges else sampling_params
+        outputs = original(self, prompt, params, request_id, *more, **named)
+        session.generations[request_id] = generation = Generation(session, self, params, named.get("lora_request"))
+        return whole.merged(session, params, generation.record(outputs)) if merges else generation.record(outputs)
 
     module.AsyncLLM.generate = generate
 

@@ -127,6 +127,7 @@ _STREAMS_HOOKS = (
     Hook(_MEDIA, "MediaConnector.load_from_url_async", "self url media_io", "load_bytes _load_file_url"),
     Hook(_MEDIA, "MediaConnector._load_file_url", uses="load_file"),
     Hook("v1/engine/async_llm.py", "AsyncLLM._run_output_handler", uses="process_outputs weight_version"),
+    Hook("outputs.py", "RequestOutput.add", "self next_output aggregate"),
     Hook(_OUTPUTS, "RequestOutputCollector.put", "self output", "ready add"),
     Hook("sampling_params.py", "SamplingParams", uses="logit_bias min_p structured_outputs thinking_token_budget watermarking"),
     Hook("entrypoints/openai/responses/serving.py", "OpenAIServingResponses.responses_full_generator", uses="response_store"),
