@@ -35,7 +35,12 @@ It needs the proxy's SERRY_ADMIN_TOKEN, if that has one, and OPENAI_API_KEY if c
 
 Exit codes: 0 all streams are protected, 3 some are not, 1 no answer from the proxy, 2 wrong command line.`,
 		Example: "  serry drill http://127.0.0.1:8000",
-		Args:    cobra.ExactArgs(1),
+		Args: func(_ *cobra.Command, args []string) error {
+			if len(args) != 1 {
+				return errors.New("give the proxy's URL as the only argument, and separate --routes with commas")
+			}
+			return nil
+		},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			client, err := proxyClient(args[0], timeout)
 			if err != nil {

@@ -60,7 +60,12 @@ def await_workers(router, count):
 class Stack(contextlib.ExitStack):
     def __init__(self, folder):
         super().__init__()
-        self.folder, self._bin = folder, installed("routers") / "bin"
+        self.folder = folder
+
+    @property
+    def _bin(self):
+        """A proxy alone does not need the routers."""
+        return installed("routers") / "bin"
 
     def start(self, command, port, ready="/health"):
         server = Server(command, port, self.folder / f"{port}.log")

@@ -56,11 +56,14 @@ func (c *Client) Run(ctx context.Context, progress func(instance string)) (Repor
 			r.Instances = append(r.Instances, c.drill(ctx, row, r.Routes, progress)...)
 		}
 	}
-	if !slices.ContainsFunc(r.Instances, func(r Result) bool { return !r.Skipped }) {
-		none := Result{Instance: c.URL, Problem: "the proxy has no instance that takes streams", Advice: "look at its log"}
-		r.Instances = append(r.Instances, none)
+	if r.Instances == nil {
+		r.Instances = []Result{{Instance: c.URL, Problem: "the proxy has no instance that takes streams", Advice: "look at its log"}}
 	}
-	r.OK = !slices.ContainsFunc(r.Instances, Result.failed)
+	tested := slices.ContainsFunc(r.Instances, func(r Result) bool { return !r.Skipped })
+	if !tested {
+		r.Remark = "nothing was tested, because no instance generates on " + strings.Join(r.Routes, ", ")
+	}
+	r.OK = tested && !slices.ContainsFunc(r.Instances, Result.failed)
 	return r, ctx.Err()
 }
 

@@ -153,7 +153,7 @@ func TestDrill(t *testing.T) {
 		{false, []engine{"a", "a bare"}, "it lacks the plugin"},
 		{false, []engine{"a", "a forgets"}, "does not match the schema"},
 		{false, []engine{"a", "a", "e embeds"}, protected},
-		{false, []engine{"e embeds"}, "no instance that takes streams"},
+		{false, []engine{"e embeds"}, "nothing was tested"},
 		{false, []engine{"a adapts", "a adapts"}, protected},
 		{false, []engine{"a adapts", "a"}, "no other instance has its adapter sql"},
 		{false, []engine{"a old", "a old"}, "would start again"},

@@ -20,6 +20,8 @@ const (
 
 var routes = []string{chats, completions, responses, messages, generate}
 
+const shortNames = "chat, completions, responses, messages and generate"
+
 // ParseRoutes returns the paths for a list of routes. It also accepts short names, such as chat and responses.
 func ParseRoutes(names []string) (paths []string, err error) {
 	for _, name := range strings.Fields(strings.Join(names, " ")) {
@@ -29,14 +31,14 @@ func ParseRoutes(names []string) (paths []string, err error) {
 		}
 		i := slices.IndexFunc(routes, func(path string) bool { return path == "/v1/"+short || path == "/"+short })
 		if i < 0 {
-			return nil, fmt.Errorf("--routes has %q; the routes are %s", name, strings.Join(routes, ", "))
+			return nil, fmt.Errorf("--routes has %q; the routes are %s", name, shortNames)
 		}
 		if !slices.Contains(paths, routes[i]) {
 			paths = append(paths, routes[i])
 		}
 	}
 	if names != nil && paths == nil {
-		return nil, fmt.Errorf("--routes is empty; the routes are %s", strings.Join(routes, ", "))
+		return nil, fmt.Errorf("--routes is empty; the routes are %s", shortNames)
 	}
 	return paths, nil
 }

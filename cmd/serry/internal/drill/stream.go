@@ -118,6 +118,9 @@ func (c *Client) try(ctx context.Context, instance string, t Test, model string)
 		s.Error = err.Error()
 	case slices.Contains(rejections, status) && got.reported && !s.Cut:
 		s.Rejected, s.Error, s.Unchecked = true, "", "the engine rejects the request: "+s.Error
+		if status == http.StatusNotFound && strings.HasSuffix(s.Unchecked, "status 404") {
+			s.Unchecked = "the engine does not serve this route"
+		}
 	case s.Error != "":
 	case !s.Cut:
 		s.Unchecked = tooShort
