@@ -151,12 +151,12 @@ def test_the_decoder_of_a_pair(cluster):
     rounds = Rounds(proxy, "pair")
     for cuts in "6", "40 70", "97":
         rounds.disturb(cuts)
-    relays = [cluster.enter_context(Relay(decoder)) for decoder in decoders]
-    relayed = Proxy(cluster, f"--protocol sglang --prefill {prefiller.url} {bootstrap} " + " ".join(f"--decode {r.url}" for r in relays))
+    rounds.kill(decoders[0])
+    relay = cluster.enter_context(Relay(decoders[1]))
+    relayed = Proxy(cluster, f"--protocol sglang --prefill {prefiller.url} {bootstrap} --decode {relay.url}")
     requests = wholes.for_pairs(wholes.requests("sglang", [], model="m"))
     wholes.check_cuts(relayed.url, Relay, requests)
     assert relayed.continued() >= len(requests)
-    rounds.kill(decoders[0])
 
 
 def test_kills_of_decoders_behind_smg(cluster):
