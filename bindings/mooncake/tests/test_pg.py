@@ -228,7 +228,7 @@ def test_who_was_not_started_is_not_ready(monkeypatch):
 
     monkeypatch.setattr(_elastic, "STOOD", 0)
     group = types.SimpleNamespace(capacity=2, joined=True, _in_vain=0, _catch_up=lambda _: None, deactivated=int, active=0b01,
-                                  backend=types.SimpleNamespace(admit=lambda _: 0b01))
+                                  backend=types.SimpleNamespace(admit=lambda _: 0b01), tell_watchers=lambda: None)
     group.present = lambda: 0b01
     assert [_elastic.Elastic.ready(group, 0b11) for _ in range(3)] == [0b01] * 3
     group.present = lambda: 0b11
