@@ -45,8 +45,8 @@ func newMetrics() *metrics {
 	m.failures = counter("failed_attempts_total",
 		"Attempts that an instance failed, by role and reason, which is the error's code.", "role", "reason")
 	m.continued = counter("interrupted_streams_total",
-		"Streams that left their instance, by outcome: continued, moved, refused (it may not go on), failed (none took it), "+
-			"or restarted (an answer that is not streamed).", "outcome")
+		"Streams that left their instance, by outcome: continued, moved, refused (it may not go on), failed (none took it) or restarted.",
+		"outcome")
 	m.unprotected = counter("unprotected_streams_total",
 		"Finished streams that could not have been continued, by reason: no_plugin or request.", "reason")
 	m.pauses = histogram("stream_pause_seconds", "Time between two tokens of a stream that was continued or has moved.", 0.02, 24)

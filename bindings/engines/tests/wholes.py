@@ -8,7 +8,9 @@ import protocol
 import pytest
 
 HELLO = [{"role": "user", "content": "Hello"}]
-VARYING = re.compile("id|signature|metrics|created.*|cache.*|.*time.*|.*(_id|_at|_ts|latency|duration|throughput|_queue|_wait|_prefill|_details)")
+VARYING = re.compile(
+    "id|signature|metrics|created.*|cache.*|.*time.*|.*(_id|_at|_ts|latency|duration|throughput|_queue|_wait|_prefill|_details)"
+)
 """Matches ids, times and the counts of cached tokens."""
 
 
