@@ -16,11 +16,12 @@ from .. import _loader
 from .._tracing import public
 from ..errors import ranks_of
 from . import _abi, _checks, _gradients, _world
-from ._channel import Channel, Settings, Shape
+from ._channel import Channel, Settings
 from ._errors import reason
 from ._kernels import KernelSettings
 from ._lane_setup import LaneSetup
 from ._lanes import Lanes, gpu_in_use, warn
+from ._shape import Shape
 from ._step import State
 
 Policy = Literal["fail", "rerun", "drop", "renormalise", "renormalize"]

@@ -14,12 +14,12 @@ from .._tracing import in_span, public
 from . import _abi, _autograd, _checks, _eager, _lane_steps, _low_latency, _padded, _replay, _rows, _worst_case
 from ._abi import pointer
 from ._base import BufferBase
-from ._channel import Shape
 from ._errors import Rerun, is_interrupt, reason
 from ._handle import Handle, before_combine, owned, start
 from ._kernels import Config, EventOverlap, event_after, wait_for
 from ._lanes import Unsupported
 from ._padded import Hook
+from ._shape import Shape
 
 Tokens: TypeAlias = torch.Tensor | tuple[torch.Tensor, torch.Tensor]
 """Rows, or rows of a one-byte type with their scales."""

@@ -5,11 +5,9 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import functools
-import math
 import os
 import sys
 import warnings
-import zlib
 from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
 
@@ -24,6 +22,7 @@ from ._abi import pointer
 from ._errors import Reason, Rerun, StepFailed, detached, exception, reason, report
 from ._gradients import Unreduced
 from ._lanes import Link
+from ._shape import Shape
 from ._step import SKIPPED, ProfiledStep, State, Step, c_text
 from ._sums import SumMemory
 
@@ -33,38 +32,6 @@ _DEPTH = 4
 
 #: Channels that the next dispatch of any buffer closes.
 _dropped_in_capture: list[Channel] = []
-
-
-class Quantised(NamedTuple):
-    """Rows of a one-byte type, which the library does not interpret. Their scales travel as its second extra tensor."""
-
-    dtype: torch.dtype
-    scale_dtype: torch.dtype | None = None
-    scale_shape: tuple[int, ...] = ()
-
-    def config(self) -> dict[str, Any]:
-        """Returns the fields of serry_ep_config."""
-        scale_bytes = 0 if self.scale_dtype is None else self.scale_dtype.itemsize * math.prod(self.scale_shape)
-        return {"encoding": zlib.crc32(repr(self).encode()) | 1, "further_extra_bytes": (min(scale_bytes, 1 << 30),)}
-
-
-class Shape(NamedTuple):
-    """The part of serry_ep_config that may differ from step to step."""
-
-    layout: int = _abi.BY_EXPERT
-    dtype: torch.dtype = torch.float32
-    experts: int = 1
-    top_k: int = 1
-    hidden: int = 1
-    max_tokens: int = 0
-    block_rows: int = 0
-    align: int = 0
-    fp8: int = 0
-    extra_bytes: int = 0
-    renormalise: bool = False
-    combine_only: bool = False
-    device: torch.device = _abi.CPU
-    quantised: Quantised | None = None
 
 
 class Settings(NamedTuple):
@@ -270,12 +237,15 @@ class Channel:
             self._make_room()
         if self._unreserved:
             self.prepare(shape.device)
-        self.follow(shape.device)
+        if self._stream_of(shape.device) != self._stream:
+            self.follow(shape.device)
         try:
             layer = self.layer(shape)
         except ValueError as error:
             self.refuse(reason(error))
-        failed, kind = self._begin("dispatch", self.library.serry_ep_replay_dispatch, layer, batch, self._replayed, result, self._error)
+        dispatch, arguments = self.library.serry_ep_replay_dispatch, (layer, batch, self._replayed, result, self._error)
+        is_usual = self.backend.entry == self._entry and not profiling()  # the GPU idles meanwhile, so each call counts
+        failed, kind = (dispatch(*arguments), Step) if is_usual else self._begin("dispatch", dispatch, *arguments)
         if not self._replayed.value:
             raise self._exception()
         step = kind(self, self._replayed.value, shape, batch.tokens)

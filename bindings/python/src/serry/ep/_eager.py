@@ -13,10 +13,11 @@ import torch
 
 from . import _abi, _autograd, _checks, _padded, _rows
 from ._abi import pointer
-from ._channel import Channel, Shape
+from ._channel import Channel
 from ._errors import StepFailed, detached, reason
 from ._handle import Handle, before_combine, start
 from ._kernels import EventOverlap, event_after
+from ._shape import Shape
 from ._step import State
 
 

@@ -13,9 +13,10 @@ from .._tracing import public
 from ..errors import Code, Failure, RankLost, ranks_of
 from . import _abi, _checks, _tables
 from ._abi import Owned, pointer
-from ._channel import Channel, Shape
+from ._channel import Channel
 from ._errors import Reason, Rerun, StepFailed, reason
 from ._outcome import Outcome, Reports
+from ._shape import Shape
 from ._step import State, Step
 
 _STALE = "handle is stale: its step is over, and a later dispatch is waiting for its combine"

@@ -11,8 +11,9 @@ from torch.distributed import DistBackendError
 
 from .. import _graphs
 from . import _abi, _lane_steps, _lanes
-from ._channel import Channel, Shape
+from ._channel import Channel
 from ._lanes import Lanes, Link
+from ._shape import Shape
 
 
 class LaneSetup:

@@ -7,10 +7,10 @@ from typing import Any
 
 from .. import _graphs
 from . import _lane_steps, _replay
-from ._channel import Shape
 from ._lane_steps import Watch
 from ._lanes import Lanes
 from ._padded import Combined, Dispatched, Request, Results
+from ._shape import Shape
 
 
 def dispatch(

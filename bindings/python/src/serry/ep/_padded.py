@@ -11,9 +11,9 @@ import torch
 from .._tracing import public
 from . import _abi, _autograd, _checks
 from ._abi import pointer
-from ._channel import Shape
 from ._handle import Handle
 from ._kernels import EventOverlap
+from ._shape import Shape
 
 Hook = Callable[[], None]
 Dispatched = tuple[Any, torch.Tensor, Any, EventOverlap, Hook | None]

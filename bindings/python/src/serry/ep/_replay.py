@@ -18,10 +18,11 @@ import torch
 from .. import _graphs
 from . import _abi, _autograd, _checks, _padded, _rows
 from ._abi import pointer
-from ._channel import Channel, Shape
+from ._channel import Channel
 from ._errors import reason
 from ._kernels import EventOverlap
 from ._outcome import Outcome, Reports
+from ._shape import Shape
 from ._step import State, Step
 
 _NO_GRADIENT = "an input requires a gradient, which a step in a CUDA graph does not have: capture it under torch.no_grad()"

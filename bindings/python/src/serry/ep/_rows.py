@@ -7,8 +7,8 @@ from typing import Any
 import torch
 
 from . import _abi, _checks
-from ._channel import Quantised, Shape
 from ._handle import Handle
+from ._shape import Quantised, Shape
 
 
 def shape_of(layout: int, rows: torch.Tensor, scales: torch.Tensor | None, experts: int, top_k: int, renormalise: bool) -> Shape:

@@ -7,7 +7,7 @@ import ctypes
 import enum
 import functools
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
 import torch
 from torch.distributed import DistBackendError
@@ -19,9 +19,8 @@ from . import _abi
 from ._abi import Owned, pointer
 from ._errors import Reason, StepFailed, detached, reason
 from ._outcome import Outcome
-
-if TYPE_CHECKING:
-    from ._channel import Channel, Shape
+from ._shape import Shape
+from ._sums import SumMemory
 
 SKIPPED = b"it skipped this combine and went on to a later step: all ranks must combine their handles in the same order"
 
@@ -33,13 +32,35 @@ class State(enum.IntEnum):
     OVER = 3
 
 
+class Owner(Protocol):
+    """What a step needs of its channel."""
+
+    backend: Any
+    library: Any
+    lends: bool
+    steps: list[Step]
+    started: int
+    started_combine: ctypes.c_int32
+    dispatch_ranks: Any
+    sums: SumMemory
+
+    def call(self, function: Any, *arguments: Any) -> None: ...
+    def follow(self, device: torch.device) -> None: ...
+    def fetch(self, tensor: torch.Tensor) -> torch.Tensor: ...
+    def failure(self, why: str, kind: Reason) -> StepFailed: ...
+    def orphan(self) -> None: ...
+    def refuse(self, why: str) -> NoReturn: ...
+    def retire(self, before: Step | None = None) -> None: ...
+    def skip_combine(self, handle: int, why: bytes) -> BaseException | None: ...
+
+
 class Step:
     """A serry_ep_step. After an error it is over, and each of its calls raises that error again."""
 
     place: tuple[Group, int] | None = None
     """Its group and sequence number, if it has begun under a profiler."""
 
-    def __init__(self, channel: Channel, handle: int, shape: Shape, tokens: int) -> None:
+    def __init__(self, channel: Owner, handle: int, shape: Shape, tokens: int) -> None:
         self.channel, self.handle, self.shape, self.tokens = channel, handle, shape, tokens
         self.number, self.state = channel.started, State.SENT
         self.arrived = self.combined = self.has_results = False
