@@ -147,8 +147,8 @@ func (card *Card) fits(s *kernels.Step) error {
 	}
 	if part := partBytes(s, s.TopK); part > card.PartBytes {
 		parts := Count * uint64(card.Ranks)
-		return Unsupported(fmt.Sprintf("the step needs a buffer of %d bytes, and this has %d; one with the size of the hint "+
-			"grows in an eager dispatch before the first capture", part*parts, card.PartBytes*parts))
+		return Unsupported(fmt.Sprintf("the step needs a buffer of %d bytes, but it has %d; pass at least the size hint, "+
+			"and for a top-k above 16, dispatch once before the first capture", part*parts, card.PartBytes*parts))
 	}
 	return nil
 }

@@ -80,9 +80,9 @@ func (a *attempt) classify(f *failure) failover.Cause {
 	// Before its first token, a pair reports a failed KV transfer in the same way.
 	case f.internal && (a.answered() || a.prefiller == nil):
 		return failover.Errored
-	// A router that speaks HTTP/1.0 to its engines, as nginx does, takes a death for the end of the answer.
 	case f.final && f.status != http.StatusServiceUnavailable:
 		return failover.Other
+	// A router that speaks HTTP/1.0 to its engines, as nginx does, takes a death for the end of the answer.
 	case a.legs.committed, a.proxy.cfg.Router && f.code == "invalid_response":
 		return failover.Broken
 	case f.status == http.StatusServiceUnavailable || f.status == http.StatusTooManyRequests:

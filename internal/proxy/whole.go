@@ -17,6 +17,8 @@ import (
 // An answer that the client does not want streamed is wrapped in a stream between the plugin and the proxy: the
 // plugin's notes come first, and then the engine's own answer as one event. So it is recorded, continued and moved like
 // any stream. The client gets nothing before that event, so the answer can also start again.
+//
+// In the comments on attempts, handovers and failures, a wrapped answer counts as streamed.
 
 // wholeRoutes remembers on which routes a router has shown plugins that wrap answers. Any goroutine may use it.
 type wholeRoutes struct {

@@ -7,6 +7,7 @@ import json
 import re
 import time
 import wave
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from installs import ROOT, copy_model, more_packages, package, variables
@@ -236,16 +237,21 @@ def test_a_queue_is_no_failure(stack):
     flags = "--stall-timeout=8s", "--health-timeout=10m"
     proxies = [stack.proxy(f"--instance={stack.real.url}", *flags), stack.proxy(f"--router={stack.nginx.url}", *flags)]
     wanted = Stream(stack.real.url, tokens=5, model="tiny").result()
+    whole = [ask(proxy, "/v1/completions", TEXT) for proxy in proxies]  # a router's answer announces the plugin
+    pool = stack.enter_context(ThreadPoolExecutor(2))
     with contextlib.closing(http.client.HTTPConnection("127.0.0.1", stack.real.port, timeout=900)) as others:
         burst = TEXT | {"prompt": ["Hello"] * 400, "max_tokens": 400, "ignore_eos": True, "stream": True}
         others.request("POST", "/v1/completions", json.dumps(burst), {"Content-Type": "application/json"})
         response = others.getresponse()
         response.readline()
         streams = [Stream(proxy.url, tokens=5, model="tiny") for proxy in proxies]
+        answers = [pool.submit(ask, proxy, "/v1/completions", TEXT) for proxy in proxies]
         end = time.monotonic() + 24
         while time.monotonic() < end:
             assert response.readline()
         assert not any(stream.events or stream.error for stream in streams)
+        assert not any(answer.done() for answer in answers)
+    assert [answer.result() for answer in answers] == whole
     assert [stream.result() for stream in streams] == [wanted] * 2
     for proxy in proxies:
         assert "attempt failed" not in proxy.log.read_text()

@@ -33,8 +33,8 @@ def old_plugin(tmp_path):
     return folder
 
 
-def ask(url, tokens=100):
-    status, kind, answer = wholes.ask(url, "/v1/completions", {"model": "m", "prompt": "Hello", "max_tokens": tokens})
+def ask(url, tokens=100, prompt="Hello"):
+    status, kind, answer = wholes.ask(url, "/v1/completions", {"model": "m", "prompt": prompt, "max_tokens": tokens})
     assert (status, kind) == (200, "application/json"), answer
     assert answer["choices"][0]["text"] == "".join(f"{i} " for i in range(tokens))
 
@@ -103,3 +103,17 @@ def test_old_and_new_plugins_behind_a_router(stack, old_plugin, router):
         list(stack.pool.map(ask, [proxy.url] * 8, [3] * 8))
         Stream(proxy.url, "/v1/completions", 3).result()
         assert count("tokens", *engines) - before == 13 * 3
+
+
+@pytest.mark.parametrize("routed", [False, True])
+def test_the_stall_timeout_spares_a_queue_and_an_answer_without_notes(stack, routed):
+    """The first answer takes over twice the stall timeout, and the second waits for it."""
+    engine = stack.engine(slots=1)
+    front = f"--router={stack.router('nginx', [engine]).url}" if routed else f"--instance={engine.url}"
+    proxy = stack.proxy(front, "--stall-timeout=6s")
+    ask(proxy.url, 2)
+    first = stack.pool.submit(ask, proxy.url, 280, "beams")
+    until(lambda: first.done() or count("running", engine), str, 300)
+    ask(proxy.url, 5)
+    first.result()
+    assert count("received", engine) == 3 and "attempt failed" not in proxy.log.read_text()

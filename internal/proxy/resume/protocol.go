@@ -5,7 +5,8 @@ package resume
 //   - X-Serry-Resume in an answer: 1, the protocol's version, for /health and for requests with this header.
 //   - X-Serry-Resume in a request: record, or replay for a continuation. If the engine aborts such a request that
 //     is not streamed, the answer is 503 with the code request_aborted.
-//   - X-Request-Id-Serry in a request through a router: The same, under a prefix that SMG forwards. X-Serry-Resume
+//   - The same with the suffix -whole: The plugin wraps an answer that is not streamed in a stream. See whole.go.
+//   - X-Request-Id-Serry in a request through a router: The value of X-Serry-Resume, under a prefix that SMG forwards. X-Serry-Resume
 //     wins over it. The answer then names its server in X-Serry-Instance.
 //   - X-Serry-Notes: state, in a request and its answer, if both sides know that comment, and for /health. Release
 //     0.2.0 does not.

@@ -1,6 +1,7 @@
 """mock_engine.py HOST PORT WEIGHTS [SLOTS]: a model that counts, behind the plugins' real middleware.
 
 It runs SLOTS requests at a time, and queues the others. The prompt "crash" ends it at its tenth token.
+The prompt "beams" gets no notes of its tokens.
 GET /running has its number of requests, /received all so far, and /tokens what it has generated.
 After GET /hang it makes no more steps.
 """
@@ -31,6 +32,10 @@ async def generate(request, write, gone):
         except ValueError as error:
             return current.refuse(str(error))
     length = request.get("max_tokens") or request["max_completion_tokens"]
+    if current and request.get("prompt") == "beams":
+        current.note("obstacle it uses beam search")
+        await current.flush()
+        current = None
     for i in range(length):
         if not current or i >= len(current.recorded[0, 0]):
             await asyncio.wait([gone], timeout=600 if hung else 0.05)
@@ -64,6 +69,8 @@ async def app(scope, receive, send):
     request = json.loads(await middleware._read(receive))
     if request.get("stream"):
         await begin(200, b"text/event-stream")
+    elif getattr(session.current.get(), "whole", False):  # as in vLLM, the plugin opens its stream before the queue
+        await session.current.get().flush()
     PAGES["/running"] += 1
     PAGES["/received"] += 1
     async with slots:
