@@ -373,8 +373,12 @@ def in_tight_slots(rank, folder):
     while True:
         serry.boundary()
         status = repair.sync()
-        if pathlib.Path(folder, f"drain{rank}").exists() and repair.drain():
-            return serry.leave()
+        everyone = pathlib.Path(folder, "stop").exists()
+        try:
+            if (everyone or pathlib.Path(folder, f"drain{rank}").exists()) and repair.drain():
+                return serry.leave()
+        except serry.ep.NoRoom:
+            assert everyone  # this rank saw the file one step before the others
         for layer in range(0 if status.missing else LAYERS):
             weights = layers[layer].detach()[repair.select(layer)]
             try:
@@ -411,8 +415,7 @@ def test_load_restores_experts_in_few_slots(tmp_path):
         job.until(lambda: job.output(7).count("serving on 8") > 1, dead)
         (tmp_path / "drain2").touch()
         job.until(lambda: job.output(7).count("serving on 7") > 1, [*dead, 2])
-        for rank in range(8):
-            (tmp_path / f"drain{rank}").touch()
+        (tmp_path / "stop").touch()
         job.results(dead=dead)
 
 
