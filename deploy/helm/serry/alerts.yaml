@@ -1,4 +1,5 @@
 # The rules of monitoring.alerts. The chart replaces the capitals in braces with the labels of its own Services.
+# RELEASE stands for the proxies, the ranks and the master. SERVERS also has the stores.
 # The series of a pod vanish with it, so the rules for outages watch counts, or the absence of a series.
 groups:
   - name: serry
@@ -54,6 +55,22 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations: {summary: A lost rank has not come back. Look at the log of its pod.}
+      # Prometheus cannot scrape a proxy whose certificate has expired. So a pod's last value counts, for as long as the pod is a target.
+      - alert: SerryCertificateExpired
+        expr: min by (namespace, job) (last_over_time(serry_certificate_expiry_timestamp_seconds{SERVERS}[7d]) and up{SERVERS}) < time()
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "A TLS certificate of {{ $labels.job }} has expired, so new connections fail. Renew it in its Secret."}
+      # A certificate that was in use 12 days ago and has 3 days left is past four fifths of its life. Short-lived ones never get here.
+      - alert: SerryCertificateExpiring
+        expr: |
+          (
+            min by (namespace, job) (serry_certificate_expiry_timestamp_seconds{SERVERS})
+            == min by (namespace, job) (last_over_time(serry_certificate_expiry_timestamp_seconds{SERVERS}[1h] offset 12d))
+          ) - time() > 0 < 3 * 86400
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "A TLS certificate of {{ $labels.job }} expires within three days. Renew it in its Secret."}
       - alert: SerryStoreMasterDown
         expr: absent(up{job="SERVICE-master"} == 1)
         for: 5m

@@ -3,8 +3,24 @@ image: serry:latest
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# A Secret with the keys secret (SERRY_SECRET) and admin-token (SERRY_ADMIN_TOKEN). If empty, the chart generates one.
+# A Secret with the keys secret (SERRY_SECRET_FILE and SERRY_SECRET) and admin-token (SERRY_ADMIN_TOKEN). If empty, the chart generates one.
 existingSecret: ""
+# Sets SERRY_ENCRYPT=on in the master, the stores and the engines. Each secret then needs 32 characters or more. A change restarts
+# those pods, and old and new ones refuse each other meanwhile.
+encrypt: false
+# Leaves the pods' user and fsGroup to the cluster, as OpenShift demands. Otherwise they are 65532, unless securityContext has a user.
+assignedUser: false
+
+# It needs a network plugin that enforces policies. The three lists have a NetworkPolicy's peers: podSelector, namespaceSelector or ipBlock.
+networkPolicy:
+  # The engines, the master and the store then admit only the release's pods, scrapers and peers.
+  enabled: false
+  # Who reaches the proxy, besides those. null admits everyone, and an empty list nobody else.
+  clients: null
+  # Who reaches the ports with metrics. An engine serves its API on that port too, and the master lists the store's keys there.
+  scrapers: []
+  # Who reaches all ports, such as trainers that send weights, or other users of the store.
+  peers: []
 
 # How long the requests of a deleted proxy, prefiller or decoder may go on. A pod ends earlier when it has none left.
 drainSeconds: 300
@@ -26,6 +42,9 @@ engine:
   image: serry-vllm:latest
   model: ibm-granite/granite-3.1-1b-a400m-instruct
   args: []
+  # Each role takes podLabels, env, volumes, volumeMounts and securityContext. These apply to all engines. An entry of prefill, decode
+  # or faultTolerant replaces one of these that has the same name, or for a mount the same path.
+  podLabels: {}
   env: []
   # For example a claim with the model, or one that is mounted at HF_HOME, so that the model is downloaded once.
   volumes: []
@@ -56,6 +75,11 @@ prefill:
   tolerations: []
   affinity: {}
   podAnnotations: {}
+  podLabels: {}
+  env: []
+  volumes: []
+  volumeMounts: []
+  securityContext: {}
 
 decode:
   replicas: 1
@@ -70,6 +94,11 @@ decode:
   tolerations: []
   affinity: {}
   podAnnotations: {}
+  podLabels: {}
+  env: []
+  volumes: []
+  volumeMounts: []
+  securityContext: {}
 
 # Serves a mixture-of-experts model on CPUs with serry-vllm, which survives the loss of a rank. It replaces prefill, decode, store
 # and master, and uses all values of engine but the image.
@@ -97,6 +126,11 @@ faultTolerant:
   tolerations: []
   affinity: {}
   podAnnotations: {}
+  podLabels: {}
+  env: []
+  volumes: []
+  volumeMounts: []
+  securityContext: {}
 
 proxy:
   # Replicas share no state: each follows the engines' events and reads their load. The default is 1, or 2 for existing engines.
@@ -129,6 +163,8 @@ proxy:
   tolerations: []
   affinity: {}
   podAnnotations: {}
+  podLabels: {}
+  securityContext: {}
 
 store:
   # Without the store and its master, prefixes are neither fetched nor replicated.
@@ -156,6 +192,9 @@ store:
   tolerations: []
   affinity: {}
   podAnnotations: {}
+  podLabels: {}
+  env: []
+  securityContext: {}
 
 master:
   storage: 1Gi
@@ -170,6 +209,11 @@ master:
   tolerations: []
   affinity: {}
   podAnnotations: {}
+  podLabels: {}
+  env: []
+  volumes: []
+  volumeMounts: []
+  securityContext: {}
 
 rdma:
   # Gives the engines and the store an RDMA device and the capability IPC_LOCK.

@@ -46,30 +46,38 @@
 {{- toJson $all }}
 {{- end }}
 
-{{/* Not empty if a volume is mounted below /root, where only that user looks for it. */}}
-{{- define "serry.mountsInRoot" -}}
-{{- range .Values.engine.volumeMounts }}{{ if hasPrefix "/root/" (print .mountPath "/") }}yes{{ end }}{{ end }}
+{{/* The name of the Secret with the keys secret and admin-token. */}}
+{{- define "serry.secretName" -}}
+{{- .Values.existingSecret | default (printf "%s-keys" (include "serry.name" .)) -}}
 {{- end }}
 
 {{/* The following take a list of the root context and a role. */}}
 
-{{/* The variables that all engines have. The image does not know the chart's user, so that user gets a name and a home here. */}}
-{{- define "serry.engineEnv" -}}
-{{- $security := include "serry.security" . | fromYaml }}
-{{- with first . -}}
-- {name: VLLM_HOST_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-{{- if eq (int $security.runAsUser) 65532 }}
-{{- $defaults := dict "HOME" "/tmp" "USER" "serry" }}
-{{- range .Values.engine.env }}{{ $_ := unset $defaults .name }}{{ end }}
-{{- range $name, $value := $defaults }}
-- {name: {{ $name }}, value: {{ $value }}}
+{{/* Not empty if the role runs an engine, and not one of serry's own servers. */}}
+{{- define "serry.isEngine" -}}
+{{- if not (has (last .) (list "proxy" "master" "store" "handover")) }}yes{{ end }}
 {{- end }}
+
+{{/*
+The values that all roles take, as an object in JSON that has all five keys. For an engine and for the handover, the role's values
+are laid over those of engine.
+*/}}
+{{- define "serry.settings" -}}
+{{- $values := (first .).Values }}
+{{- $role := get $values (include "serry.key" .) }}
+{{- $base := has (last .) (list "proxy" "master" "store") | ternary dict $values.engine }}
+{{- $all := dict }}
+{{- range $key := list "podLabels" "securityContext" }}
+{{- $fields := dict }}
+{{- range list $base $role }}
+{{- range $field, $value := get . $key | default dict }}{{ $_ := set $fields $field $value }}{{ end }}
 {{- end }}
-{{ include "serry.secret" (list . "SERRY_SECRET" "secret") }}
-{{- with .Values.engine.keySecret }}
-- {name: VLLM_API_KEY, valueFrom: {secretKeyRef: {name: {{ quote . }}, key: api-key}}}
+{{- $_ := set $all $key $fields }}
 {{- end }}
+{{- range $key, $identity := dict "env" "name" "volumes" "name" "volumeMounts" "mountPath" }}
+{{- $_ := set $all $key (include "serry.overlay" (list $identity (get $base $key) (get $role $key)) | fromJsonArray) }}
 {{- end }}
+{{- toJson $all }}
 {{- end }}
 
 {{- define "serry.labels" -}}
@@ -144,19 +152,22 @@ template:
 metadata:
   labels:
     {{- include "serry.labels" . | nindent 4 }}
-  {{- /* A sidecar that an annotation adds would keep the handover's Job from ending. */}}
+    {{- $labels := (include "serry.settings" . | fromJson).podLabels }}
+    {{- range $key := append (include "serry.labels" . | fromYaml | keys) "serry-group" }}
+    {{- if hasKey $labels $key }}{{ fail (printf "podLabels: the chart's selectors need the label %s, so it cannot be set" $key) }}{{ end }}
+    {{- end }}
+    {{- /* A sidecar that a label or an annotation adds would keep the handover's Job from ending. */}}
+    {{- if eq (last .) "handover" }}{{ $labels = omit $labels "sidecar.istio.io/inject" }}{{ end }}
+    {{- with $labels }}{{ include "serry.strings" . | nindent 4 }}{{ end }}
   {{- with and (ne (last .) "handover") $role.podAnnotations }}
   annotations:
-    {{- range $key, $value := . }}
-    {{ quote $key }}: {{ include "serry.argument" $value }}
-    {{- end }}
+    {{- include "serry.strings" . | nindent 4 }}
   {{- end }}
 spec:
   automountServiceAccountToken: {{ and (has (last .) (list "proxy" "handover")) (not ($values.existing).router) }}
   enableServiceLinks: false
-  {{- $user := (include "serry.security" . | fromYaml).runAsUser | int }}
-  {{- if or (eq (last .) "store") (and (eq $user 65532) (not (has (last .) (list "proxy" "handover")))) }}
-  securityContext: {fsGroup: 65532, fsGroupChangePolicy: OnRootMismatch}
+  {{- with include "serry.fsGroup" . }}
+  securityContext: {fsGroup: {{ . }}, fsGroupChangePolicy: OnRootMismatch}
   {{- end }}
   {{- $drain := include "serry.drain" (first .) }}
   {{- $graces := dict "prefill" $drain "decode" $drain "proxy" $drain "store" (include "serry.storeGrace" (first .)) }}
@@ -188,42 +199,129 @@ spec:
 {maxSurge: {{ int . }}, maxUnavailable: {{ eq (int .) 0 | ternary 1 0 }}}
 {{- end }}
 
-{{/* The items of a list, one on each line. */}}
-{{- define "serry.items" -}}
-{{- range . }}
-- {{ toJson . }}
-{{- end }}
-{{- end }}
-
 {{/* Kubernetes makes an added capability effective only for user 0. */}}
 {{- define "serry.security" -}}
-{{- $ours := has (last .) (list "proxy" "master" "store" "handover") }}
+{{- $ours := not (include "serry.isEngine" .) }}
+{{- $settings := include "serry.settings" . | fromJson }}
 {{- $context := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" $ours "seccompProfile" (dict "type" "RuntimeDefault") }}
 {{- $_ := set $context "capabilities" (dict "drop" (list "ALL")) }}
+{{- /* Only root looks for a volume below /root. */}}
+{{- $inRoot := false }}
+{{- range $settings.volumeMounts }}{{ $inRoot = or $inRoot (hasPrefix "/root/" (print .mountPath "/")) }}{{ end }}
 {{- if include "serry.rdma" . }}
 {{- $_ = set $context.capabilities "add" (list "IPC_LOCK") }}
 {{- $_ = set $context "runAsUser" 0 }}
-{{- else if or $ours (not (include "serry.mountsInRoot" (first .))) }}
+{{- else if and (or $ours (not $inRoot)) (not (first .).Values.assignedUser) }}
 {{- $_ = set $context "runAsUser" 65532 }}
 {{- end }}
-{{- if not $ours }}
-{{- range $field, $value := (first .).Values.engine.securityContext }}
+{{- /* The handover has a token for the API, so it gets the ranks' ids unless they are root's, and none of their privileges. */}}
+{{- $fields := $settings.securityContext }}
+{{- if eq (last .) "handover" }}
+{{- $fields = empty $fields.runAsUser | ternary dict (pick $fields "runAsUser" "runAsGroup") }}
+{{- end }}
+{{- range $field, $value := $fields }}
 {{- $_ = set $context $field $value }}
 {{- end }}
-{{- end }}
-{{- if and $context.runAsUser (not (hasKey $context "runAsNonRoot")) }}
+{{- $assigned := and (first .).Values.assignedUser (not (hasKey $context "runAsUser")) }}
+{{- if and (or $context.runAsUser $assigned) (not (hasKey $context "runAsNonRoot")) }}
 {{- $_ = set $context "runAsNonRoot" true }}
 {{- end }}
 {{- toYaml $context }}
 {{- end }}
 
-{{/* A variable from the Secret. It takes the root context, the variable and the key. */}}
-{{- define "serry.secret" -}}
-- name: {{ index . 1 }}
-  valueFrom:
-    secretKeyRef:
-      name: {{ (first .).Values.existingSecret | default (printf "%s-keys" (include "serry.name" (first .))) | quote }}
-      key: {{ last . }}
+{{/*
+The group that owns a pod's volumes, or nothing. For the master and the store it follows the user, so that Kubernetes gives a new user
+access to the files of the former one. The volumes of an engine with a user of its own keep their owners.
+*/}}
+{{- define "serry.fsGroup" -}}
+{{- $user := (include "serry.security" . | fromYaml).runAsUser }}
+{{- if and (has (last .) (list "master" "store")) (not (kindIs "invalid" $user)) }}
+{{- int $user | default 65532 }}
+{{- else if and (include "serry.isEngine" .) (eq (int $user) 65532) }}65532
+{{- end }}
+{{- end }}
+
+{{/*
+The end of a pod: its container's security context, variables and mounts, and then its volumes. It takes a dict. self is the list of the
+root context and the role. env, volumeMounts and volumes are optional, and have what only this role needs.
+*/}}
+{{- define "serry.container" -}}
+{{- $root := first .self }}
+{{- $role := last .self }}
+{{- $settings := include "serry.settings" .self | fromJson }}
+{{- $security := include "serry.security" .self | fromYaml }}
+{{- $secret := include "serry.secretName" $root }}
+{{- $env := .env | default list }}
+{{- $mounts := .volumeMounts | default list }}
+{{- $volumes := .volumes | default list }}
+{{- $fromSecrets := dict }}
+{{- if include "serry.isEngine" .self }}
+{{- $env = append $env (include "serry.field" (list "VLLM_HOST_IP" "status.podIP") | fromYaml) }}
+{{- /* The image knows neither the chart's user nor an assigned one, so that user gets a name and a home here. */}}
+{{- if or (eq (int $security.runAsUser) 65532) (and $root.Values.assignedUser (not (hasKey $security "runAsUser"))) }}
+{{- $env = concat $env (list (dict "name" "HOME" "value" "/tmp") (dict "name" "USER" "value" "serry")) }}
+{{- end }}
+{{- with $root.Values.engine.keySecret }}{{ $_ := set $fromSecrets "VLLM_API_KEY" (dict "name" . "key" "api-key") }}{{ end }}
+{{- $mounts = prepend $mounts (dict "name" "shm" "mountPath" "/dev/shm") }}
+{{- $volumes = prepend $volumes (dict "name" "shm" "emptyDir" (dict "medium" "Memory")) }}
+{{- end }}
+{{- if has $role (list "proxy" "master") }}
+{{- $_ := set $fromSecrets "SERRY_ADMIN_TOKEN" (dict "name" $secret "key" "admin-token") }}
+{{- end }}
+{{- if ne $role "proxy" }}
+{{- /* Older images know only the variable. The file would win over a user's own SERRY_SECRET, so such a pod gets no file. */}}
+{{- $_ := set $fromSecrets "SERRY_SECRET" (dict "name" $secret "key" "secret") }}
+{{- $overridden := false }}
+{{- range $settings.env }}{{ $overridden = or $overridden (eq .name "SERRY_SECRET") }}{{ end }}
+{{- if not $overridden }}
+{{- range concat $settings.volumes $settings.volumeMounts }}
+{{- if or (eq .name "serry-chart-secret") (hasPrefix "/serry-chart-secret/" (print .mountPath "/")) }}
+{{- fail "the volume serry-chart-secret and the path /serry-chart-secret are reserved for the chart's secret" }}
+{{- end }}
+{{- end }}
+{{- /* Kubernetes does not update a subPath. items hides the admin token, and the mode 0444 suits any user. */}}
+{{- $source := dict "secretName" $secret "items" (list (dict "key" "secret" "path" "secret")) "defaultMode" 292 }}
+{{- $volumes = append $volumes (dict "name" "serry-chart-secret" "secret" $source) }}
+{{- $mounts = append $mounts (dict "name" "serry-chart-secret" "mountPath" "/serry-chart-secret" "readOnly" true) }}
+{{- $env = append $env (dict "name" "SERRY_SECRET_FILE" "value" "/serry-chart-secret/secret") }}
+{{- end }}
+{{- if $root.Values.encrypt }}{{ $env = append $env (dict "name" "SERRY_ENCRYPT" "value" "on") }}{{ end }}
+{{- end }}
+{{- range $name, $source := $fromSecrets }}
+{{- $env = append $env (dict "name" $name "valueFrom" (dict "secretKeyRef" $source)) }}
+{{- end }}
+{{- $env = include "serry.overlay" (list "name" $env $settings.env) | fromJsonArray }}
+{{- $container := dict "securityContext" $security "env" $env "volumeMounts" (concat $mounts $settings.volumeMounts | default list) }}
+{{- toYaml $container | indent 4 }}
+{{ toYaml (dict "volumes" (concat $volumes $settings.volumes | default list)) }}
+{{- end }}
+
+{{/*
+Joins two lists of objects, as a list in JSON. It takes the field that identifies an item, and the lists, which may be missing. An item of
+the second list replaces one of the first, because server-side apply refuses duplicates.
+*/}}
+{{- define "serry.overlay" -}}
+{{- $identity := first . }}
+{{- $upper := last . | default list }}
+{{- $replaced := list }}
+{{- range $upper }}{{ $replaced = append $replaced (get . $identity) }}{{ end }}
+{{- $kept := list }}
+{{- range index . 1 | default list }}
+{{- if not (has (get . $identity) $replaced) }}{{ $kept = append $kept . }}{{ end }}
+{{- end }}
+{{- concat $kept $upper | default list | toJson }}
+{{- end }}
+
+{{/* A variable with a field of the pod. It takes the variable and the field's path. */}}
+{{- define "serry.field" -}}
+{name: {{ first . }}, valueFrom: {fieldRef: {fieldPath: {{ last . | quote }}}}}
+{{- end }}
+
+{{/* A user's labels or annotations, one on each line. Kubernetes takes only strings as their values. */}}
+{{- define "serry.strings" -}}
+{{- $strings := dict }}
+{{- range $key, $value := . }}{{ $_ := set $strings $key (kindIs "string" $value | ternary $value (toJson $value)) }}{{ end }}
+{{- toYaml $strings }}
 {{- end }}
 
 {{/* The probes on the port http. It takes the paths for liveness and readiness, the seconds for the start, and the scheme. */}}

@@ -52,13 +52,6 @@ containers:
       {{- range concat $engine.args $values.args }}
       - {{ include "serry.argument" . }}
       {{- end }}
-    env:
-      {{- include "serry.engineEnv" . | nindent 6 }}
-      {{- if $stores }}
-      - {name: MOONCAKE_CONFIG_PATH, value: /etc/serry/mooncake.json}
-      - {name: PYTHONHASHSEED, value: "0"}
-      {{- end }}
-      {{- include "serry.items" $engine.env | indent 6 }}
     {{- if $worker }}
     # The leader needs its workers while it finishes its requests.
     lifecycle: {preStop: {sleep: {seconds: {{ add 30 (include "serry.drain" $root) }}}}}
@@ -75,20 +68,14 @@ containers:
     lifecycle: {preStop: {sleep: {seconds: 30}}}
     {{- end }}
     resources: {{ toJson $resources }}
-    securityContext:
-      {{- include "serry.security" . | nindent 6 }}
-    volumeMounts:
-      - {name: shm, mountPath: /dev/shm}
-      {{- if $stores }}
-      - {name: store, mountPath: /etc/serry, readOnly: true}
-      {{- end }}
-      {{- include "serry.items" $engine.volumeMounts | indent 6 }}
-volumes:
-  - {name: shm, emptyDir: {medium: Memory}}
-  {{- if $stores }}
-  - {name: store, configMap: {name: {{ include "serry.name" $root }}-store}}
-  {{- end }}
-  {{- include "serry.items" $engine.volumes | indent 2 }}
+{{- $own := dict "self" . }}
+{{- if $stores }}
+{{- $config := dict "name" "MOONCAKE_CONFIG_PATH" "value" "/etc/serry/mooncake.json" }}
+{{- $_ := set $own "env" (list $config (dict "name" "PYTHONHASHSEED" "value" "0")) }}
+{{- $_ = set $own "volumeMounts" (list (dict "name" "store" "mountPath" "/etc/serry" "readOnly" true)) }}
+{{- $_ = set $own "volumes" (list (dict "name" "store" "configMap" (dict "name" (printf "%s-store" (include "serry.name" $root))))) }}
+{{- end }}
+{{ include "serry.container" $own }}
 {{- end }}
 
 {{- range without (include "serry.engines" . | fromJsonArray) "moe" }}

@@ -29,25 +29,15 @@
         {{- range concat .Values.engine.args $values.args }}
         - {{ include "serry.argument" . }}
         {{- end }}
-      env:
-        - {name: GROUP, valueFrom: {fieldRef: {fieldPath: "metadata.labels['serry-group']"}}}
-        - {name: POD_INDEX, valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}}
-        {{- include "serry.engineEnv" $self | nindent 8 }}
-        {{- include "serry.items" .Values.engine.env | indent 8 }}
       ports:
         - {name: http, containerPort: 8000}
       # The command restarts its ranks itself, so a missing rank decides only readiness.
       {{- include "serry.probes" (list "/health" "/readyz" .Values.engine.startupSeconds "HTTP") | nindent 6 }}
       lifecycle: {preStop: {sleep: {seconds: 30}}}
       resources: {{ toJson $resources }}
-      securityContext:
-        {{- include "serry.security" $self | nindent 8 }}
-      volumeMounts:
-        - {name: shm, mountPath: /dev/shm}
-        {{- include "serry.items" .Values.engine.volumeMounts | indent 8 }}
-  volumes:
-    - {name: shm, emptyDir: {medium: Memory}}
-    {{- include "serry.items" .Values.engine.volumes | indent 4 }}
+  {{- $group := include "serry.field" (list "GROUP" "metadata.labels['serry-group']") | fromYaml }}
+  {{- $index := include "serry.field" (list "POD_INDEX" "metadata.labels['apps.kubernetes.io/pod-index']") | fromYaml }}
+  {{- include "serry.container" (dict "self" $self "env" (list $group $index)) | nindent 2 }}
 {{- end }}
 
 {{/* The name of the ranks' StatefulSet. All ranks need the same model, flags and release, so any change makes a new group. */}}
@@ -63,7 +53,8 @@
 {{- end }}
 {{- $group := include "serry.group" . }}
 {{- $pod := include "serry.ranks" . | fromYaml }}
-{{- $labels := set $pod.metadata.labels "serry-group" $group }}
+{{- $_ := set $pod.metadata.labels "serry-group" $group }}
+{{- $labels := set (include "serry.labels" $self | fromYaml) "serry-group" $group }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet

@@ -5,12 +5,13 @@
 {{- $group := include "serry.group" . }}
 {{- $values := .Values.faultTolerant }}
 {{- $waits := hasKey $values "maxSurge" | ternary $values.maxSurge 1 | int }}
+{{- $security := include "serry.security" $self }}
 {{- $script := .Files.Get "handover.py" -}}
 apiVersion: batch/v1
 kind: Job
 metadata:
   {{- /* A Job cannot be changed, so its name follows from all that it depends on. */}}
-  {{- include "serry.metadata" (list . (printf "handover-%s" (print $group $waits $script .Chart.Version | sha256sum | trunc 5))) | nindent 2 }}
+  {{- include "serry.metadata" (list . (printf "handover-%s" (print $group $waits $script $security .Chart.Version | sha256sum | trunc 5))) | nindent 2 }}
 spec:
   # Until the Job has succeeded, the old group serves too. So it must outlast a long wait for room.
   backoffLimit: 1000
@@ -30,7 +31,7 @@ spec:
             - {{ add 600 .Values.engine.startupSeconds | mul $waits | quote }}
           resources: {requests: {cpu: 10m}, limits: {memory: 128Mi}}
           securityContext:
-            {{- include "serry.security" $self | nindent 12 }}
+            {{- $security | nindent 12 }}
 ---
 {{ include "serry.account" $self }}
 rules:

@@ -20,18 +20,13 @@ spec:
             {{- range .Values.master.args }}
             - {{ include "serry.argument" . }}
             {{- end }}
-          env:
-            {{- include "serry.secret" (list . "SERRY_SECRET" "secret") | nindent 12 }}
-            {{- include "serry.secret" (list . "SERRY_ADMIN_TOKEN" "admin-token") | nindent 12 }}
           ports:
             - {name: rpc, containerPort: 50051}
             - {name: http, containerPort: 9003}
           {{- include "serry.probes" (list "/health" "/health" 120 "HTTP") | nindent 10 }}
           resources: {{ toJson .Values.master.resources }}
-          securityContext:
-            {{- include "serry.security" $self | nindent 12 }}
-          volumeMounts:
-            - {name: state, mountPath: /var/lib/serry}
+      {{- $mounts := list (dict "name" "state" "mountPath" "/var/lib/serry") }}
+      {{- include "serry.container" (dict "self" $self "volumeMounts" $mounts) | nindent 6 }}
   volumeClaimTemplates:
     - metadata: {name: state}
       spec:

@@ -22,9 +22,7 @@ apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
   {{- include "serry.metadata" (list . "metrics") | nindent 2 }}
-    {{- range $key, $value := .Values.monitoring.labels }}
-    {{ quote $key }}: {{ quote $value }}
-    {{- end }}
+    {{- with .Values.monitoring.labels }}{{ include "serry.strings" . | nindent 4 }}{{ end }}
 spec:
   selector:
     matchLabels:
@@ -44,13 +42,12 @@ apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
   {{- include "serry.metadata" (list . "alerts") | nindent 2 }}
-    {{- range $key, $value := .Values.monitoring.labels }}
-    {{ quote $key }}: {{ quote $value }}
-    {{- end }}
+    {{- with .Values.monitoring.labels }}{{ include "serry.strings" . | nindent 4 }}{{ end }}
 spec:
-  {{- $release := printf "namespace=%q, job=~\"%s-(proxy|moe|master)\"" .Release.Namespace (include "serry.name" .) }}
-  {{- $job := printf "namespace=%q, job=\"%s-" .Release.Namespace (include "serry.name" .) }}
-  {{- $spec := .Files.Get "alerts.yaml" | replace "RELEASE" $release | replace "job=\"SERVICE-" $job | fromYaml }}
+  {{- $spec := .Files.Get "alerts.yaml" | replace "RELEASE" "job=~\"SERVICE-(proxy|moe|master)\"" }}
+  {{- $spec = replace "SERVERS" "job=~\"SERVICE-(proxy|moe|master|store)\"" $spec }}
+  {{- $spec = replace "{job=" (printf "{namespace=%q, job=" .Release.Namespace) $spec }}
+  {{- $spec = replace "SERVICE" (include "serry.name" .) $spec | fromYaml }}
   {{- $rules := list }}
   {{- range (first $spec.groups).rules }}
   {{- if or (include "serry.store" $) (not (hasPrefix "SerryStore" .alert)) }}{{ $rules = append $rules . }}{{ end }}

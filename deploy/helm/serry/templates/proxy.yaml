@@ -58,28 +58,22 @@ spec:
             {{- range .Values.proxy.args }}
             - {{ include "serry.argument" . }}
             {{- end }}
-          env:
-            {{- include "serry.secret" (list . "SERRY_ADMIN_TOKEN" "admin-token") | nindent 12 }}
-            {{- include "serry.items" .Values.proxy.env | indent 12 }}
           ports:
             - {name: http, containerPort: 8000}
           {{- include "serry.probes" (list "/health" "/readyz" 60 (empty $secrets.tls | ternary "HTTP" "HTTPS")) | nindent 10 }}
           # The Service goes on sending connections for a moment.
           lifecycle: {preStop: {sleep: {seconds: 5}}}
           resources: {{ toJson .Values.proxy.resources }}
-          securityContext:
-            {{- include "serry.security" $self | nindent 12 }}
-          {{- /* Whole Secrets are mounted, because Kubernetes does not update a subPath. */}}
-          {{- $mounts := .Values.proxy.volumeMounts | default list }}
-          {{- $volumes := .Values.proxy.volumes | default list }}
-          {{- range $use, $secret := $secrets }}
-          {{- if $secret }}
-          {{- $mounts = append $mounts (dict "name" $use "mountPath" (printf "/run/secrets/serry/%s" $use) "readOnly" true) }}
-          {{- $volumes = append $volumes (dict "name" $use "secret" (dict "secretName" $secret)) }}
-          {{- end }}
-          {{- end }}
-          volumeMounts: {{ toJson $mounts }}
-      volumes: {{ toJson $volumes }}
+      {{- /* Whole Secrets are mounted, because Kubernetes does not update a subPath. */}}
+      {{- $mounts := list }}
+      {{- $volumes := list }}
+      {{- range $use, $secret := $secrets }}
+      {{- if $secret }}
+      {{- $mounts = append $mounts (dict "name" $use "mountPath" (printf "/run/secrets/serry/%s" $use) "readOnly" true) }}
+      {{- $volumes = append $volumes (dict "name" $use "secret" (dict "secretName" $secret)) }}
+      {{- end }}
+      {{- end }}
+      {{- include "serry.container" (dict "self" $self "volumeMounts" $mounts "volumes" $volumes) | nindent 6 }}
 ---
 apiVersion: v1
 kind: Service
@@ -87,9 +81,7 @@ metadata:
   {{- include "serry.metadata" $self | nindent 2 }}
   {{- with .Values.proxy.serviceAnnotations }}
   annotations:
-    {{- range $key, $value := . }}
-    {{ quote $key }}: {{ include "serry.argument" $value }}
-    {{- end }}
+    {{- include "serry.strings" . | nindent 4 }}
   {{- end }}
 spec:
   type: {{ .Values.proxy.serviceType }}

@@ -7,7 +7,7 @@
 {{- if .Values.rdma.enabled }}
 {{- $resources = merge $resources (dict "limits" (dict .Values.rdma.resource 1)) }}
 {{- end }}
-{{- $mounts := $values.volumeMounts | default list }}
+{{- $mounts := list }}
 {{- if $values.diskGiB }}
 {{- $mounts = append $mounts (dict "name" "disk" "mountPath" "/var/lib/serry") }}
 {{- end -}}
@@ -55,18 +55,13 @@ spec:
             {{- range .Values.store.args }}
             - {{ include "serry.argument" . }}
             {{- end }}
-          env:
-            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-            {{- include "serry.secret" (list . "SERRY_SECRET" "secret") | nindent 12 }}
           ports:
             - {name: http, containerPort: 9300}
           # /healthz fails while the master is away. A restart would then lose the objects, so it decides only readiness.
           {{- include "serry.probes" (list "/metrics" "/healthz" 120 "HTTP") | nindent 10 }}
           resources: {{ toJson $resources }}
-          securityContext:
-            {{- include "serry.security" $self | nindent 12 }}
-          volumeMounts: {{ toJson $mounts }}
-      volumes: {{ toJson ($values.volumes | default list) }}
+      {{- $env := list (include "serry.field" (list "POD_IP" "status.podIP") | fromYaml) }}
+      {{- include "serry.container" (dict "self" $self "env" $env "volumeMounts" $mounts) | nindent 6 }}
 ---
 apiVersion: v1
 kind: ConfigMap
