@@ -22,6 +22,7 @@ spec:
             securityContext: {fsGroup: 65532}
             volumes:
               - {name: state, emptyDir: {}} # a new pod begins an empty pool; a persistentVolumeClaim keeps it
+              - {name: secret, secret: {secretName: serry-keys, items: [{key: secret, path: secret}], defaultMode: 292}} # 0444
             containers:
               - name: master
                 image: serry:latest
@@ -32,6 +33,7 @@ spec:
                   - --dir=/var/lib/serry/master
                 env:
                   - {name: SERRY_SECRET, valueFrom: {secretKeyRef: {name: serry-keys, key: secret}}}
+                  - {name: SERRY_SECRET_FILE, value: /serry-secret/secret}
                   - {name: SERRY_ADMIN_TOKEN, valueFrom: {secretKeyRef: {name: serry-keys, key: admin-token}}}
                 ports:
                   - {name: rpc, containerPort: 50051}
@@ -49,6 +51,7 @@ spec:
                   runAsUser: 65532
                 volumeMounts:
                   - {name: state, mountPath: /var/lib/serry}
+                  - {name: secret, mountPath: /serry-secret, readOnly: true}
 
     - name: store
       replicas: 2
@@ -68,6 +71,8 @@ spec:
                       labelSelector: {matchLabels: {app: serry-sglang, role: store}}
             terminationGracePeriodSeconds: 60
             automountServiceAccountToken: false
+            volumes:
+              - {name: secret, secret: {secretName: serry-keys, items: [{key: secret, path: secret}], defaultMode: 292}} # 0444
             containers:
               - name: store
                 image: serry:latest
@@ -81,6 +86,7 @@ spec:
                 env:
                   - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
                   - {name: SERRY_SECRET, valueFrom: {secretKeyRef: {name: serry-keys, key: secret}}}
+                  - {name: SERRY_SECRET_FILE, value: /serry-secret/secret}
                 ports:
                   - {name: http, containerPort: 9300}
                 startupProbe: {httpGet: {path: /metrics, port: http}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 24}
@@ -93,6 +99,8 @@ spec:
                   capabilities: {drop: [ALL], add: [IPC_LOCK]}
                   runAsUser: 0
                   readOnlyRootFilesystem: true
+                volumeMounts:
+                  - {name: secret, mountPath: /serry-secret, readOnly: true}
 
     - name: prefill
       replicas: 2
@@ -114,6 +122,7 @@ spec:
             automountServiceAccountToken: false
             volumes:
               - {name: shm, emptyDir: {medium: Memory}}
+              - {name: secret, secret: {secretName: serry-keys, items: [{key: secret, path: secret}], defaultMode: 292}} # 0444
             containers:
               - name: prefill
                 image: serry-sglang:latest
@@ -133,6 +142,7 @@ spec:
                   - {name: SGLANG_HOST_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
                   - {name: MOONCAKE_LOCAL_HOSTNAME, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
                   - {name: SERRY_SECRET, valueFrom: {secretKeyRef: {name: serry-keys, key: secret}}}
+                  - {name: SERRY_SECRET_FILE, value: /serry-secret/secret}
                   - {name: MOONCAKE_MASTER, value: "s-serry-sglang-master:50051"}
                   - {name: MOONCAKE_TE_META_DATA_SERVER, value: P2PHANDSHAKE}
                   - {name: MOONCAKE_GLOBAL_SEGMENT_SIZE, value: "0"}
@@ -152,6 +162,7 @@ spec:
                 lifecycle: {preStop: {sleep: {seconds: 30}}}
                 volumeMounts:
                   - {name: shm, mountPath: /dev/shm}
+                  - {name: secret, mountPath: /serry-secret, readOnly: true}
 
     - name: decode
       replicas: 2
@@ -172,6 +183,7 @@ spec:
             automountServiceAccountToken: false
             volumes:
               - {name: shm, emptyDir: {medium: Memory}}
+              - {name: secret, secret: {secretName: serry-keys, items: [{key: secret, path: secret}], defaultMode: 292}} # 0444
             containers:
               - name: decode
                 image: serry-sglang:latest
@@ -187,6 +199,7 @@ spec:
                 env:
                   - {name: SGLANG_HOST_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
                   - {name: SERRY_SECRET, valueFrom: {secretKeyRef: {name: serry-keys, key: secret}}}
+                  - {name: SERRY_SECRET_FILE, value: /serry-secret/secret}
                 ports:
                   - {name: http, containerPort: 30000}
                 startupProbe: {httpGet: {path: /health, port: http}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 360}
@@ -201,6 +214,7 @@ spec:
                 lifecycle: {preStop: {sleep: {seconds: 30}}}
                 volumeMounts:
                   - {name: shm, mountPath: /dev/shm}
+                  - {name: secret, mountPath: /serry-secret, readOnly: true}
 
     - name: router
       replicas: 2
@@ -381,3 +395,16 @@ spec:
   minAvailable: 1
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector: {matchLabels: {app: serry-sglang, role: proxy}}
+---
+# Only the group's own pods reach the roles behind the proxy. Add a rule for a scraper, a trainer or another user of the store.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: serry-sglang
+spec:
+  podSelector:
+    matchLabels: {app: serry-sglang}
+    matchExpressions: [{key: role, operator: NotIn, values: [proxy]}]
+  policyTypes: [Ingress]
+  ingress:
+    - from: [{podSelector: {matchLabels: {app: serry-sglang}}}]
