@@ -24,6 +24,19 @@ def rules():
     return of_kind("everything", "PrometheusRule")[0]["spec"]
 
 
+def firing(folder, series, minute, interval="1m"):
+    """Returns the alerts that fire at some minute. The series have a value, and the rules are evaluated, at each interval."""
+    query = {"expr": 'ALERTS{alertstate="firing"}', "eval_time": f"{minute}m", "exp_samples": []}
+    test = {"interval": interval, "input_series": series, "promql_expr_test": [query]}
+    (folder / "rules.json").write_text(json.dumps(rules()))
+    (folder / "tests.json").write_text(json.dumps({"rule_files": ["rules.json"], "evaluation_interval": interval, "tests": [test]}))
+    command = [built("promtool/promtool", "promtool.sh"), "test", "rules", "tests.json"]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=120)
+    names = set(re.findall(r'alertname="Serry(\w+)"', done.stdout + done.stderr))
+    assert names or done.returncode == 0, done
+    return names
+
+
 class Watch:
     """Scrapes the server of one role, whose series vanish with it. The other roles stay up."""
 
@@ -51,15 +64,7 @@ class Watch:
                 growth = max(after[name] - before.get(name, 0), 0) if "_total{" in name else 0
                 values += [after[name] + minute * growth for minute in range(minutes + 1)]
             series.append({"series": name, "values": " ".join(map(str, values))})
-        query = {"expr": 'ALERTS{alertstate="firing"}', "eval_time": f"{10 + minutes}m", "exp_samples": []}
-        test = {"interval": "1m", "input_series": series, "promql_expr_test": [query]}
-        (self._folder / "rules.json").write_text(json.dumps(rules()))
-        (self._folder / "tests.json").write_text(json.dumps({"rule_files": ["rules.json"], "tests": [test]}))
-        command = [built("promtool/promtool", "promtool.sh"), "test", "rules", "tests.json"]
-        done = subprocess.run(command, cwd=self._folder, capture_output=True, text=True, timeout=120)
-        names = set(re.findall(r'alertname="Serry(\w+)"', done.stdout + done.stderr))
-        assert names or done.returncode == 0, done
-        return names
+        return firing(self._folder, series, 10 + minutes)
 
 
 @pytest.fixture
@@ -83,6 +88,42 @@ def test_every_rule_has_a_failure():
     assert "SerryStore" not in json.dumps(render({"store": {"enabled": False}, "monitoring": {"alerts": True}}))
 
 
+def certificate_alerts(folder, hour, expiry, role="store", scraped=lambda hour: True, pod=lambda hour: "a", release="demo"):
+    """Returns what fires at some hour. The functions take an hour, and give the expiry's hour, a scrape's success, and the pod's name.
+
+    The series are made up, because they span weeks. test_commands.py checks that the servers export the gauge.
+    """
+    hours, series = [sample / 2 for sample in range(2 * hour + 1)], {}
+    for other in "proxy", "master":
+        series[f'up{{namespace="team",job="serry-demo-{other}",pod="other"}}'] = [1] * len(hours)
+    for name in set(map(pod, hours)):
+        labels = f'{{namespace="team",job="serry-{release}-{role}",pod="{name}"}}'
+        series[f"up{labels}"] = [int(scraped(h)) if pod(h) == name else "_" for h in hours]
+        values = [3600 * expiry(h) if pod(h) == name and scraped(h) else "_" for h in hours]
+        series[f"serry_certificate_expiry_timestamp_seconds{labels}"] = values
+    return firing(folder, [{"series": name, "values": " ".join(map(str, values))} for name, values in series.items()], 60 * hour, "30m")
+
+
+@pytest.mark.parametrize("role", ["proxy", "master", "store"])
+def test_a_certificate_is_not_renewed(tmp_path, role):
+    def alerts(hour, **more):
+        return certificate_alerts(tmp_path, hour, lambda _: 480, role, **more)
+
+    assert not alerts(400)
+    assert alerts(420) == alerts(420, pod=lambda hour: hour // 100) == {"CertificateExpiring"}
+    assert alerts(482) == alerts(490, scraped=lambda hour: hour < 480) == {"CertificateExpired"}
+    assert not alerts(482, release="other")
+
+
+def test_renewed_certificates_cause_no_alert(tmp_path):
+    assert not certificate_alerts(tmp_path, 490, lambda hour: 480 if hour < 485 else 960)
+    assert not certificate_alerts(tmp_path, 490, lambda hour: 480 if hour < 485 else 960, pod=lambda hour: hour < 485)
+    for life in 6, 24, 168, 360:  # in hours; each is renewed after two thirds of it
+        period = life * 2 // 3
+        last_hour = (480 // period + 1) * period - 1
+        assert not certificate_alerts(tmp_path, last_hour, lambda hour, life=life, period=period: hour // period * period + life)
+
+
 def test_the_engines_die_one_by_one(stack):
     engines, listed, proxy, watch = fleet(stack, 3)
 
@@ -95,7 +136,7 @@ def test_the_engines_die_one_by_one(stack):
     assert "400" in Stream(proxy.url, "/v1/completions", temperature=float("nan")).failure()
     assert not watch.alerts()
     kill()
-    assert serry("drill", proxy.url).returncode == 3
+    assert serry("drill", proxy.url, "--routes=chat,completions").returncode == 3  # on other routes, the mocks always fail it
     assert watch.alerts() == {"EngineUnprotected"} and not watch.alerts(minutes=10)
     kill()
     assert watch.alerts() == {"NoEngine", "StreamsLost", "RequestsFail"} and not watch.alerts(release="other")

@@ -20,7 +20,7 @@ import threading
 import time
 
 import pytest
-from manifests import CHART, VALUES, built, container
+from manifests import CHART, VALUES, built, container, secret_files
 from test_commands import SERRY
 
 UNSHARE = ["unshare", "--map-root-user", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
@@ -135,12 +135,10 @@ class Proxy:
         (ACCOUNT / "ca.crt").write_text(pathlib.Path("apiserver.crt").read_text())
         (ACCOUNT / "namespace").write_text("llm")
         self.renew_token()
-        mounts = {mount["name"]: pathlib.Path(mount["mountPath"]) for mount in spec["volumeMounts"]}
-        for volume in (volume for volume in pod["spec"]["volumes"] if "secret" in volume):
-            assert mounts[volume["name"]].is_relative_to("/run")
-            mounts[volume["name"]].mkdir(parents=True)
-            for key, value in secret(volume["secret"]["secretName"]).items():
-                (mounts[volume["name"]] / key).write_text(value)
+        for path, text in secret_files(pod, secret).items():
+            assert (file := pathlib.Path(path)).is_relative_to("/run")
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(text)
         self.env = {"KUBERNETES_SERVICE_HOST": "127.0.0.1", "KUBERNETES_SERVICE_PORT": "6443"}
         for variable in spec["env"]:
             source = variable.get("valueFrom", {}).get("secretKeyRef")
@@ -186,6 +184,7 @@ def install(values):
     run(f"kubectl create secret generic engines --from-literal=api-key={ENGINE_KEY}")
     helm("install llm", values)
     wait("the controllers create 8 pods", lambda: len(get("pods")["items"]) == 8)
+    assert len(get("networkpolicies")["items"]) == 5
 
 
 def check_discovery(api):
@@ -253,6 +252,8 @@ def check_upgrades(values):
     for i, pod in enumerate(pods("prefill")):
         set_status(pod["metadata"]["name"], f"127.0.3.{i + 1}")
     wait("they are available", lambda: get("deployment serry-llm-prefill")["status"].get("availableReplicas") == 2)
+    rotating = f"{secret('serry-llm-keys')['secret']}\n{secrets.token_hex(32)}"
+    run("kubectl patch secret serry-llm-keys --patch-file=/dev/stdin", json.dumps({"stringData": {"secret": rotating}}))
     keys, old = secret("serry-llm-keys"), images("prefill")[0]
     helm("upgrade llm", values | {"engine": values["engine"] | {"image": "new"}})
     wait("an upgrade stops an old prefiller first, so it needs no spare GPU", lambda: images("prefill") == ["new", old])
@@ -266,7 +267,8 @@ def check_upgrades(values):
     assert first["spec"]["hostname"] == first["metadata"]["labels"]["serry-group"] + "-0"
     assert f"--rdzv=$(GROUP)-0.{first['spec']['subdomain']}:29500" in container(first)["args"]
     assert get(f"service {first['spec']['subdomain']}")["spec"]["publishNotReadyAddresses"]
-    assert secret("serry-llm-keys") == keys
+    assert secret("serry-llm-keys") == keys and list(secret_files(first, secret).values()) == [rotating]
+    print("ok: upgrades keep a Secret that is being rotated")
 
 
 def main():

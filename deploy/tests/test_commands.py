@@ -7,6 +7,7 @@ import json
 import os
 import pathlib
 import re
+import ssl
 import subprocess
 import sys
 import threading
@@ -17,15 +18,18 @@ import urllib.request
 import pytest
 from installs import PRIVATE
 from loopback import free_port
-from manifests import CHART, NAMES, built, container, matches, of_kind, pods, ports
+from manifests import CHART, NAMES, built, container, matches, of_kind, pods, ports, render, secret_files, variables
 from serry_vllm._watch import World
 
 SERRY = pathlib.Path(importlib.util.find_spec("serry").origin).with_name("serry")
+KEYS = {"secret": "a-secret-that-is-long-enough-for-encryption", "admin-token": "a-token"}
+EXPIRY = "serry_certificate_expiry_timestamp_seconds"
 
 
-def fetch(url, body=None):
+def fetch(url, body=None, tls=None):
     """Returns the body of a successful answer, or None."""
-    with contextlib.suppress(OSError), urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, body, timeout=30) as answer:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=tls))
+    with contextlib.suppress(OSError), opener.open(url, body, timeout=30) as answer:
         return answer.read().decode()
     return None
 
@@ -64,11 +68,13 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
 
 class Host(contextlib.ExitStack):
-    """Runs the containers of one deployment that have serry's image."""
+    """Runs the containers of one deployment that have serry's image. Each has a folder that stands for its root."""
 
-    def __init__(self, name, folder):
+    def __init__(self, name, folder, certificate=None):
+        """certificate has the files of the Secret of that name. All other Secrets have KEYS."""
         super().__init__()
-        self.folder, self.processes = folder, {}
+        self.folder, self.processes, self.certificate = folder, {}, certificate
+        self.tls = certificate and ssl.create_default_context(cadata=certificate["tls.crt"])
         self.pods = {role: pod for role, pod in pods(name).items() if container(pod)["command"][0] == "serry"}
         self.ports = {str(port): free_port() for pod in self.pods.values() for port in ports(pod).values()}
         self.services = [o["metadata"]["name"] for o in of_kind(name, "Service")]
@@ -86,25 +92,34 @@ class Host(contextlib.ExitStack):
             argument = re.sub(rf"={re.escape(host)}(?=:|$)", "=127.0.0.1", argument)
         assert not re.search(r"^--master=(?!127)|0\.0\.0\.0", argument), "the master is not one of the Services"
         for mount in spec.get("volumeMounts", []):
-            argument = argument.replace(mount["mountPath"], str(self.folder))
+            argument = re.sub(rf"(^|=)(?={re.escape(mount['mountPath'])}(/|$))", rf"\g<1>{self.folder / spec['name']}", argument)
         return re.sub(r"(?:(?<=:)|(?<=port=))\d+$", lambda port: str(self.ports[port[0]]), argument)
+
+    def value(self, source, spec):
+        if isinstance(source, str):
+            return self.local(source, spec)
+        return KEYS[source["secretKeyRef"]["key"]] if "secretKeyRef" in source else "127.0.0.1"
 
     def start(self, role):
         spec = container(self.pods[role])
         command = [SERRY, *spec["command"][1:], *(self.local(argument, spec) for argument in spec["args"])]
         if role == "proxy":
             command.append(f"--kube-api=http://127.0.0.1:{self.cluster.server_port}")
-        env = {e["name"]: e["valueFrom"].get("secretKeyRef", {"key": "127.0.0.1"})["key"] for e in spec["env"]}
+        for path, text in secret_files(self.pods[role], lambda name: self.certificate if name == "certificate" else KEYS).items():
+            (file := self.folder / role / path.lstrip("/")).parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(text)
+        env = {name: self.value(source, spec) for name, source in variables(self.pods[role]).items()}
         process = self.processes[role] = self.enter_context(subprocess.Popen(command, env=env, cwd=self.folder))
         self.callback(process.kill)
         deadline = time.monotonic() + 60
         for kind in ("startup", "liveness", "readiness"):
-            while fetch(self.url(role, spec[f"{kind}Probe"]["httpGet"]["path"])) is None:
+            while fetch(self.url(role, spec[f"{kind}Probe"]["httpGet"]["path"]), tls=self.tls) is None:
                 assert process.poll() is None and time.monotonic() < deadline, command
                 time.sleep(0.05)
 
     def url(self, role, path):
-        return f"http://127.0.0.1:{self.ports[str(ports(self.pods[role])['http'])]}{path}"
+        scheme = container(self.pods[role])["livenessProbe"]["httpGet"].get("scheme", "HTTP").lower()
+        return f"{scheme}://127.0.0.1:{self.ports[str(ports(self.pods[role])['http'])]}{path}"
 
 
 # test_cluster.py runs the proxy of "secure", which needs Secrets. The containers of "multi-node" are those of "default".
@@ -130,6 +145,26 @@ def test_our_containers(name, tmp_path):
             assert host.processes[role].wait(60) == 0
 
 
+def test_servers_with_a_certificate_export_its_expiry(tmp_path):
+    """The master and the store get the certificate through their volumes."""
+    subject = "-subj /CN=serry -addext subjectAltName=IP:127.0.0.1"
+    command = f"openssl req -x509 -newkey rsa:2048 -nodes -days 2 {subject} -keyout tls.key -out tls.crt"
+    subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True, timeout=120)
+    expiry = time.time() + 2 * 86400
+    settings = {
+        "volumes": [{"name": "tls", "secret": {"secretName": "certificate"}}],
+        "volumeMounts": [{"name": "tls", "mountPath": "/tls"}],
+        "args": ["--tls-cert=/tls/tls.crt", "--tls-key=/tls/tls.key", "--tls-ca=/tls/tls.crt"],
+    }
+    deployment = render({"proxy": {"tlsSecret": "certificate"}, "master": settings, "store": settings | {"memoryGiB": 1}})
+    with Host(deployment, tmp_path, {name: (tmp_path / name).read_text() for name in ("tls.crt", "tls.key")}) as host:
+        for role in "master", "store", "proxy":
+            host.start(role)
+        for role in host.processes:
+            found = re.findall(rf"(?m)^{EXPIRY} (\S+)$", fetch(host.url(role, "/metrics"), tls=host.tls))
+            assert list(map(float, found)) == [pytest.approx(expiry, abs=120)], role
+
+
 def check_dashboard(metrics):
     """Every metric that a panel shows or an alert watches exists, with the labels that it is grouped by."""
     metrics += World(1, 1, 1).metrics()
@@ -139,6 +174,9 @@ def check_dashboard(metrics):
         for grouping, metric in re.findall(r"(?:by \(([^)]*)\)[^{]*?)?(serry_\w+)", query):
             if metric.startswith("serry_store_disk_") and not re.search(r'^serry_store_capacity_bytes.*tier="disk"', metrics, re.M):
                 continue  # each disk has a series
+            if metric == EXPIRY:
+                assert EXPIRY not in metrics  # these servers have no certificate; the test above has some that do
+                continue
             sample = re.search(rf"^{metric}\b.*", metrics, re.M)
             labels = set(re.findall(r"\w+", grouping)) - {"namespace", "job"}  # Prometheus adds these
             assert sample and all(f'{label}="' in sample[0] for label in labels), query

@@ -5,7 +5,7 @@ import re
 
 import kubernetes_validate
 import pytest
-from manifests import NAMES, ROOT, container, helm, matches, objects, of_kind, pods, ports, render
+from manifests import NAMES, ROOT, container, helm, matches, objects, of_kind, pods, ports, render, selects
 
 KUBERNETES = "1.30"  # the chart's oldest
 
@@ -63,11 +63,6 @@ def test_fields(name):
 def test_a_wrong_field_is_noticed():
     with pytest.raises(kubernetes_validate.ValidationError, match="livenesProbe"):
         validate("Pod", spec={"containers": [{"name": "a", "livenesProbe": {}}]})
-
-
-def selects(selector, pod):
-    listed = all(pod["metadata"]["labels"][e["key"]] in e["values"] for e in selector.get("matchExpressions", ()))
-    return listed and matches(selector["matchLabels"], pod)
 
 
 def finder(name):
@@ -165,7 +160,8 @@ def test_a_store_has_drained_before_the_next_one_stops():
 
 def test_a_store_keeps_its_disk():
     (store,) = (o["spec"] for o in of_kind("everything", "StatefulSet") if o["metadata"]["name"].endswith("store"))
-    (claim,), (mount,) = store["volumeClaimTemplates"], container(store["template"])["volumeMounts"]
+    (claim,) = store["volumeClaimTemplates"]
+    (mount,) = (mount for mount in container(store["template"])["volumeMounts"] if not mount.get("readOnly"))
     assert claim["metadata"]["name"] == mount["name"] and claim["spec"]["storageClassName"] == "fast"
     assert f"--disk={mount['mountPath']}/disk" in container(store["template"])["args"]
 

@@ -47,6 +47,7 @@ class Release:
     def __init__(self, name, folder):
         self.name, self.folder, self.began = name, folder, time.monotonic()
         self.values = {"image": "localhost/serry", "imagePullPolicy": "Never", "engine": {"volumes": [], "volumeMounts": []}}
+        self.values["networkPolicy"] = {"enabled": True}  # this cluster's network plugin does not enforce it
         run(f"kubectl create namespace {name}")
         run(f"kubectl label namespace {name} pod-security.kubernetes.io/enforce=restricted pod-security.kubernetes.io/warn=restricted")
         self.mount("vllm", next(VLLM.resolve().glob("lib/*/site-packages")))
@@ -168,6 +169,8 @@ def install_pairs(release, **store):
 def test_pairs_and_their_store(release):
     objects = install_pairs(release)
     expected = {"fghijklmnopqrstuvwxyzabcdefghi"}
+    read = "import os; print(open(os.environ['SERRY_SECRET_FILE']).read() == os.environ['SERRY_SECRET'])"
+    assert release.kubectl("exec -i deployment/serry-pairs-prefill -- python3 -", read) == "True\n"
 
     with release.traffic("a decoder, a prefiller and the master were killed") as texts:
         for role in "decode", "prefill", "master":
@@ -207,7 +210,8 @@ def test_proxies_before_running_engines(release, existing):
     release.wait("the chart is installed", release.settled)
     ours = re.findall(r"(?m)^serry\S*", release.kubectl("exec deployment/theirs -- python3 -m pip list"))
     assert [name.replace("_", "-") for name in ours] == ["serry", "serry-sglang", "serry-vllm"]
-    assert "2 of 2" in release.kubectl(f"exec deployment/serry-{release.name}-proxy -- serry drill http://127.0.0.1:8000")
+    drill = "serry drill http://127.0.0.1:8000 --routes chat,completions"  # the mocks do not answer the other routes as engines do
+    assert "2 of 2" in release.kubectl(f"exec deployment/serry-{release.name}-proxy -- {drill}")
 
     def evict(name):
         eviction = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}})
