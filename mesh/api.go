@@ -54,6 +54,9 @@ type Config struct {
 	Listen string   // host or interface to listen on; default: the address of the route to Via, never 0.0.0.0
 	Via    string   // "host:port" of the rendezvous, to find that route; empty: loopback
 
+	// Keys, if set, replaces Key with keys that may change. A handshake proves the first, and accepts all.
+	Keys func() [][]byte
+
 	// Endpoint, if set, provides the listeners, and Listen, Via and SocketDir are ignored. Close leaves it open.
 	Endpoint *endpoint.Endpoint
 

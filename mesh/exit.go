@@ -15,7 +15,7 @@ func ReportExit(ctx context.Context, q Question, exited Nonce) error {
 		return err
 	}
 	defer c.Close()
-	s, err := peernet.OpenGuestStream(ctx, c, peernet.ChannelConfig{ID: q.World, Key: q.Key, Name: "serry run"}, forExit, q.Nonce)
+	s, err := peernet.OpenGuestStream(ctx, c, peernet.ChannelConfig{ID: q.World, Keys: peernet.OneKey(q.Key), Name: "serry run"}, forExit, q.Nonce)
 	if err != nil {
 		return fromEndpoint(err)
 	}

@@ -205,13 +205,20 @@ func privateEndpoint(ctx context.Context, cfg *Config) (*peernet.Endpoint, error
 	return peernet.Open(ctx, peernet.Config{Listen: []string{cfg.Listen}, Via: cfg.Via, SocketDir: cfg.SocketDir, Log: cfg.Log, TestHost: cfg.testHost})
 }
 
+func (c *Config) keys() func() [][]byte {
+	if c.Keys != nil {
+		return c.Keys
+	}
+	return peernet.OneKey(c.Key)
+}
+
 func (m *Mesh) channelConfig() peernet.ChannelConfig {
 	streams := map[purpose]func(*peernet.Stream){}
 	for why := forLink; why <= forQuery; why++ {
 		streams[why] = m.serve
 	}
 	return peernet.ChannelConfig{
-		ID: m.cfg.World, Key: m.cfg.Key, Name: m.cfg.Name, OnlyTCP: m.onlyTCP,
+		ID: m.cfg.World, Keys: m.cfg.keys(), Name: m.cfg.Name, OnlyTCP: m.onlyTCP,
 		RMA:     rma.Options{NoChecksum: m.cfg.NoChecksum, NoCMA: m.cfg.CMA == "off", Rails: m.rails, Log: m.log},
 		Session: m.nonce, BySession: true, Info: m.addr, Streams: streams, Admit: m.admit,
 	}

@@ -18,7 +18,7 @@ func (m *Mesh) Query(ctx context.Context, addr []byte, n uint32) ([]byte, error)
 		return nil, err
 	}
 	r := guestRequest{
-		channel: peernet.ChannelConfig{ID: m.cfg.World, Key: m.cfg.Key, Name: m.cfg.Name},
+		channel: peernet.ChannelConfig{ID: m.cfg.World, Keys: m.cfg.keys(), Name: m.cfg.Name},
 		purpose: forQuery,
 		nonce:   a.Nonce,
 		body:    binary.LittleEndian.AppendUint32(nil, n),

@@ -28,7 +28,7 @@ const maxAnswer = 64 << 20
 // Ask returns the result of Config.Status in another process, for `serry status`. It gives up when ctx ends, or after the timeout of a
 // handshake.
 func Ask(ctx context.Context, q Question) ([]byte, error) {
-	channel := peernet.ChannelConfig{ID: q.World, Key: q.Key, Name: "serry status"}
+	channel := peernet.ChannelConfig{ID: q.World, Keys: peernet.OneKey(q.Key), Name: "serry status"}
 	return guestRequest{channel: channel, purpose: forStatus, nonce: q.Nonce}.send(ctx, "tcp", q.TCP)
 }
 

@@ -60,7 +60,7 @@ func TestStreamNeedsTheKey(t *testing.T) {
 	c, err := a.dialTCP(short(t), ab.address)
 	require.NoError(t, err)
 	defer c.Close()
-	_, err = peernet.OpenGuestStream(short(t), c, peernet.ChannelConfig{ID: testWorld, Key: []byte("another")}, forStream, ab.nonce)
+	_, err = peernet.OpenGuestStream(short(t), c, peernet.ChannelConfig{ID: testWorld, Keys: peernet.OneKey([]byte("another"))}, forStream, ab.nonce)
 	require.ErrorContains(t, err, "another key")
 	require.False(t, b.handshakePending(ba), "a stream was parked")
 	_, err = b.unpark(ba, [][32]byte{{1}})

@@ -122,7 +122,7 @@ func TestDeathAfterFounding(t *testing.T) {
 	}
 	own := claimed(t, ctx, st, 0)
 	id, _ := identityAt(t, ctx, st)
-	dies, err := mesh.Open(ctx, mesh.Config{World: id.World, Key: id.Key[:], Name: "rank 2", SocketDir: t.TempDir()})
+	dies, err := mesh.Open(ctx, mesh.Config{World: id.World, Key: id.Keys()[0], Name: "rank 2", SocketDir: t.TempDir()})
 	require.NoError(t, err)
 	require.NoError(t, dies.Start(deaf{}))
 	require.NoError(t, own.Set(ctx, rankKey(2), dies.Addr()))

@@ -14,6 +14,7 @@ import (
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
 	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/cluster/joinreport"
 	"github.com/serry-project/serry/internal/cluster/scheduler"
@@ -86,6 +87,10 @@ func join(ctx context.Context, cfg Config, over []byte, pre *preload) (*World, e
 	}
 	given := cfg
 	wrong := cfg.setDefaults()
+	if _, err := keyfile.OpenSecret("", given.Log); err != nil && wrong == nil {
+		wrong = &JoinError{cfg.Rank, "", err}
+	}
+	keyfile.WarnOfPlainText(given.Log)
 	finder := bootstrap.NewFinder(bootstrap.Config{
 		Rank: cfg.Rank, Size: cfg.Size, Capacity: cfg.Capacity, Name: cfg.Name, Rejoin: cfg.Rejoin, Store: cfg.Store, Peers: cfg.Peers,
 		Witness: cfg.Witness, Terms: cfg.terms(), Task: scheduler.TaskOf(knob.Getenv, cfg.Rank, cfg.Size), Log: cfg.Log,
@@ -177,7 +182,7 @@ func (w *World) open(ctx context.Context, finder *bootstrap.Finder, t *bootstrap
 		cfg.Listen = t.ListenAddress(ctx, cfg.Listen, cfg.Via)
 	}
 	mc := mesh.Config{
-		World: t.World, Key: t.Key[:], Name: fmt.Sprintf("rank %d", cfg.Rank), Links: cfg.Links, Arena: sizes.groups + sizes.heap,
+		World: t.World, Keys: t.Keys, Name: fmt.Sprintf("rank %d", cfg.Rank), Links: cfg.Links, Arena: sizes.groups + sizes.heap,
 		Endpoint: cfg.Endpoint, Listen: cfg.Listen, Via: cfg.Via, SocketDir: cfg.SocketDir, HeartbeatEvery: cfg.HeartbeatEvery, HeartbeatLimit: cfg.HeartbeatLimit,
 		NoChecksum: cfg.NoChecksum, Streams: cfg.Streams, ZeroCopy: cfg.ZeroCopy, CMA: cfg.CMA, NoAffinity: cfg.NoSpread, Wrap: cfg.Wrap, Log: cfg.Log,
 		Data:   func(p *mesh.Peer, f *device.Frame) { w.proc.agent.Gate().Frame(p, f) },
@@ -205,8 +210,9 @@ func (w *World) open(ctx context.Context, finder *bootstrap.Finder, t *bootstrap
 	send := w.sendReport
 	report := func() { w.proc.agent.Do(send) }
 	w.proc.obs.card = telemetry.NewCard(w.proc.mesh, t.World, t.Key, w.Invite(), &w.proc.waits.total, report)
-	w.proc.obs.launcher = exits.NewClient(w.proc.mesh, t.World, t.Key[:], w.proc.log)
+	w.proc.obs.launcher = exits.NewClient(w.proc.mesh, t.World, t.Key, w.proc.log)
 	w.proc.agent = agent.New(w.proc.mesh, worldHost{w}, cfg.Log)
+	w.proc.obs.unwatchKey = t.WatchKey(func() { w.proc.agent.Do(w.proc.obs.showKey) })
 	if cfg.Tape != nil {
 		w.proc.agent.Record(cfg.Tape)
 	}

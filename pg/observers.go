@@ -19,6 +19,8 @@ type observers struct {
 	launcher *exits.Client      // nil: no launcher reports this process's exit
 	events   events             // for World.Events
 
+	unwatchKey func() // nil before the mesh is open
+
 	slowdowns telemetry.Slowdowns // used only by the lowest member
 
 	missingExperts atomic.Int64 // the experts without a live replica, summed over all expert-parallel buffers
@@ -42,6 +44,12 @@ func (o *observers) showView(self fault.ID, in *fault.Install) {
 	o.launcher.SetMembers(in.View.Members)
 }
 
+// showKey tells `serry status` and the launcher of the world's key after a change of the secret.
+func (o *observers) showKey() {
+	o.card.Rekey()
+	o.launcher.Rekey()
+}
+
 // showEnd tells the program and `serry status` that the membership has ended with err.
 func (o *observers) showEnd(epoch uint64, err error) {
 	o.events.put(Event{Epoch: epoch, Why: err.Error(), Over: true, At: time.Now()})
@@ -61,6 +69,9 @@ func (o *observers) watchEvents() {
 
 // close waits until the flight recorder has written its dump, if it is writing one, and stops the observers.
 func (o *observers) close() {
+	if o.unwatchKey != nil {
+		o.unwatchKey()
+	}
 	o.card.Unreported(false)
 	o.recorder.Wait()
 	o.metrics.Close()

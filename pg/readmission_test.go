@@ -86,7 +86,7 @@ func TestRepeatedEvictionsDelayTheAdmission(t *testing.T) {
 	_, err := Join(asking, Config{Rank: 1, Rejoin: true, Peers: []string{w.Invite()}, Log: log})
 	require.ErrorIs(t, err, context.Canceled)
 	require.Zero(t, w.Newcomers())
-	picture, err := probe.World(ctx, probe.Source{World: w.proc.identity.World, Key: w.proc.identity.Key})
+	picture, err := probe.World(ctx, probe.Source{World: w.proc.identity.World, Key: w.proc.identity.Key()})
 	require.NoError(t, err)
 	require.Contains(t, picture.Ranks[len(picture.Ranks)-1].Why, "evicted 2 times in a row, so its replacement is admitted no sooner than 2m0s")
 

@@ -201,7 +201,7 @@ func TestDeadMembersDoNotDelayJoiner(t *testing.T) {
 	ws := worlds(t, 1, Config{Capacity: 2})
 	var peers []string
 	for range 8 {
-		m, err := mesh.Open(t.Context(), mesh.Config{World: ws[0].proc.identity.World, Key: ws[0].proc.identity.Key[:], Arena: 1 << 20})
+		m, err := mesh.Open(t.Context(), mesh.Config{World: ws[0].proc.identity.World, Key: ws[0].proc.identity.Keys()[0], Arena: 1 << 20})
 		require.NoError(t, err)
 		defer m.Close()
 		peers = append(peers, ws[0].proc.identity.Invite(m.Addr())) // this mesh is never started, so it does not answer

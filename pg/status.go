@@ -1,6 +1,7 @@
 package pg
 
 import (
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/observe/status/probe"
 	"github.com/serry-project/serry/pg/internal/bootstrap"
 	"github.com/serry-project/serry/pg/internal/telemetry"
@@ -8,6 +9,9 @@ import (
 
 // Invited returns the member at which `serry status` starts to query a world, given an invitation from World.Invite.
 func Invited(invite string) (from probe.Source, err error) {
+	if _, err := keyfile.OpenSecret("", nil); err != nil {
+		return from, err
+	}
 	id, addr, err := bootstrap.ParseInvite(invite)
 	if err != nil {
 		return from, err
@@ -16,5 +20,5 @@ func Invited(invite string) (from probe.Source, err error) {
 	if err != nil {
 		return from, err
 	}
-	return probe.Source{World: id.World, Key: id.Key, Ask: []probe.Member{telemetry.Member(&m)}}, nil
+	return probe.Source{World: id.World, Key: id.Key(), Ask: []probe.Member{telemetry.Member(&m)}}, nil
 }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/base/fork"
+	"github.com/serry-project/serry/internal/base/keyfile"
 )
 
 const (
@@ -70,6 +71,7 @@ func Listen(ctx context.Context, addr string, log *slog.Logger) (*Server, error)
 	case err != nil:
 		return nil, fail(err, "the address must belong to this host")
 	}
+	keyfile.WarnOfPlainText(log)
 	if log == nil {
 		log = slog.New(slog.DiscardHandler)
 	}

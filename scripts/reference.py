@@ -51,6 +51,12 @@ METRICS = [  # the heading, where they are served, the prefix that the code adds
         "serry_transfer_",
         "transfer/metrics.go",
     ),
+    (
+        "Certificates",
+        "The proxy, the master and an owner of the store add this if they have `--tls-cert`.",
+        "",
+        "internal/observe/certmetric/certmetric.go",
+    ),
 ]
 
 

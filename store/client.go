@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/store/internal/mover"
 	"github.com/serry-project/serry/store/internal/owner"
@@ -58,6 +59,10 @@ func Open(ctx context.Context, cfg Config) (*Client, error) {
 
 func (c *Client) start(ctx context.Context) (err error) {
 	cfg := &c.cfg
+	secret, err := keyfile.OpenEncrypting(cfg.Secret, cfg.TLS != nil, cfg.Log)
+	if err != nil {
+		return fmt.Errorf("%w: %w", ErrInvalid, err)
+	}
 	if cfg.Master == "" {
 		embedded := master.Config{Secret: cfg.Secret, TLS: cfg.TLS, Log: cfg.Log}
 		if cfg.DiskDir != "" {
@@ -73,12 +78,12 @@ func (c *Client) start(ctx context.Context) (err error) {
 	}
 	notice := time.AfterFunc(3*time.Second, func() { cfg.Log.Warn("waiting for the store's master", "master", c.locator.String()) })
 	defer notice.Stop()
-	if err := c.openEngine(ctx); err != nil {
+	channel := protocol.Channel(secret, cfg.TLS)
+	if err := c.openEngine(ctx, channel); err != nil {
 		return err
 	}
 	cfg.Name = cmp.Or(cfg.Name, c.engine.Addr())
-	channel := protocol.Channel(cfg.Secret)
-	channel.Name, channel.TLS, channel.BySession, channel.OnlyTCP = cfg.Name, cfg.TLS, true, cfg.Links == "tcp"
+	channel.Name, channel.BySession, channel.OnlyTCP = cfg.Name, true, cfg.Links == "tcp"
 	if c.channel, err = peernet.Of(c.engine.Endpoint()).OpenChannel(channel); err != nil {
 		return err
 	}
@@ -107,13 +112,13 @@ func (c *Client) start(ctx context.Context) (err error) {
 	return err
 }
 
-func (c *Client) openEngine(ctx context.Context) (err error) {
+func (c *Client) openEngine(ctx context.Context, channel peernet.ChannelConfig) (err error) {
 	cfg := &c.cfg
 	c.engine = cfg.Engine
 	if c.engine != nil {
 		return nil
 	}
-	listen, err := c.locator.Listen(ctx, c.deadline(ctx), cfg.Listen, cfg.Secret)
+	listen, err := c.locator.Listen(ctx, c.deadline(ctx), cfg.Listen, channel)
 	if err != nil {
 		return err
 	}

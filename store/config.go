@@ -46,7 +46,7 @@ type Config struct {
 	Listen  []string
 	Links   string
 	Devices string
-	Secret  string      // must be the same in all clients and masters (SERRY_SECRET)
+	Secret  string      // must be the same in all clients and masters (SERRY_SECRET_FILE or SERRY_SECRET)
 	TLS     *tls.Config // as in transfer.Config, and also for the connections to the master
 
 	NoVerify bool // gets skip the checksum; they still verify the version
@@ -65,7 +65,7 @@ func (c Config) resolve() (Config, error) {
 		c.FallbackCluster = cmp.Or(c.FallbackCluster, "mooncake_cluster")
 	}
 	c.Tenant, c.Cluster = cmp.Or(c.Tenant, protocol.DefaultTenant), cmp.Or(c.Cluster, protocol.DefaultCluster)
-	c.Secret, c.Links, c.Log = cmp.Or(c.Secret, knob.Secret.Value()), cmp.Or(c.Links, knob.Links.Value()), knob.Logger(c.Log)
+	c.Links, c.Log = cmp.Or(c.Links, knob.Links.Value()), knob.Logger(c.Log)
 	switch {
 	case c.Memory < 0 || c.DiskBytes < 0 || c.Timeout < 0:
 		return c, fmt.Errorf("%w: Config.Memory, DiskBytes and Timeout must not be negative", ErrInvalid)

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/base/race"
 	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/internal/transport/peernet"
@@ -257,7 +258,7 @@ func TestOpenSaysWhatIsWrong(t *testing.T) {
 	e, err := peernet.Open(ctx, peernet.Config{})
 	require.NoError(t, err)
 	defer e.Close()
-	later := protocol.Channel("")
+	later := protocol.Channel(keyfile.Secret{}, nil)
 	later.Info, later.Streams = []byte{protocol.Version + 1}, map[peernet.Kind]func(*peernet.Stream){protocol.StreamCalls: func(s *peernet.Stream) { _ = s.Conn.Close() }}
 	channel, err := e.OpenChannel(later)
 	require.NoError(t, err)

@@ -138,8 +138,30 @@ func TestUpgradeAndRollback(t *testing.T) {
 	long.Only(t)
 	previous, present := buildReleases(t)
 	t.Run("store", func(t *testing.T) { rollPool(t, previous, present) })
+	t.Run("secret", func(t *testing.T) { // as the chart gives it, from `openssl rand -base64 64`
+		secret, file := strings.Repeat("Ab", 32)+"\n"+strings.Repeat("C", 22)+"==\n", filepath.Join(t.TempDir(), "secret")
+		require.NoError(t, os.WriteFile(file, []byte(secret), 0o600))
+		t.Setenv("SERRY_SECRET", secret)
+		t.Setenv("SERRY_SECRET_FILE", file)
+		mixPool(t, previous, present)
+	})
 	t.Run("transfer", func(t *testing.T) { pairEngines(t, previous, present) })
 	t.Run("additions", func(t *testing.T) { useAdditions(t, previous) })
+}
+
+// mixPool has each release's client use a master and an owner of either release.
+func mixPool(t *testing.T, releases ...*release) {
+	for _, master := range releases {
+		address := "127.0.0.1:" + harness.FreePort(t)
+		spawn(t, "master", master.serry, "master", "--listen", address, "--http", "off", "--ephemeral")
+		for i, owner := range releases {
+			spawn(t, ownerName(i), owner.serry, "store", "serve", "--master", address, "--name", ownerName(i), "--memory", "8MiB")
+		}
+		for _, client := range releases {
+			runIn(t, ".", client.serry, "store", "put", client.name, "upgrade_test.go", "--replicas", "2", "--master", address)
+			runIn(t, ".", client.serry, "store", "get", releases[0].name, "--master", address)
+		}
+	}
 }
 
 // rollPool goes forward and back with the master first, which gives all mixtures of the three roles, and then in random orders.

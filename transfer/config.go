@@ -14,6 +14,7 @@ import (
 
 	"github.com/serry-project/serry/device/cma"
 	"github.com/serry-project/serry/endpoint"
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/observe/metrics"
 	"github.com/serry-project/serry/internal/transport/rails"
@@ -34,8 +35,8 @@ type Config struct {
 	// Endpoint, if set, makes the engine share the listeners that worlds in this process use. Listen must then be empty.
 	Endpoint *endpoint.Endpoint
 
-	Secret     string      // authenticates every connection; the same in all peers (SERRY_SECRET)
-	TLS        *tls.Config // encrypts TCP connections; it is used both as a server and as a client, and turns RDMA off
+	Secret     string      // authenticates every connection; the same in all peers (SERRY_SECRET_FILE or SERRY_SECRET)
+	TLS        *tls.Config // encrypts TCP connections; it serves both ends, turns RDMA off, and replaces SERRY_ENCRYPT
 	Links      string      // "auto"; "tcp" for TCP only; or "rdma" to require RDMA and use it within a host too (SERRY_LINKS)
 	Devices    string      // the RDMA devices to use, such as "mlx5_0,mlx5_1", or "none" (SERRY_RDMA_DEVICES)
 	NoChecksum bool        // leaves the CRC32C out of this engine's TCP data, in both directions (SERRY_CRC=off)
@@ -51,6 +52,7 @@ type Config struct {
 // settings is a Config with the environment and the defaults applied.
 type settings struct {
 	Config
+	secret    keyfile.Secret
 	socketDir string
 	noCMA     bool
 }
@@ -65,7 +67,10 @@ func (c Config) resolve() (s settings, err error) {
 		return s, fmt.Errorf("%w: %w", ErrInvalid, err)
 	}
 	s.Metadata, s.Timeout = strings.TrimSpace(s.Metadata), cmp.Or(s.Timeout, 30*time.Second)
-	s.Secret, s.Links = cmp.Or(s.Secret, knob.Secret.Value()), cmp.Or(s.Links, knob.Links.Value())
+	s.Links = cmp.Or(s.Links, knob.Links.Value())
+	if s.secret, err = keyfile.OpenEncrypting(s.Secret, s.TLS != nil, s.Log); err != nil {
+		return s, classified{err, ErrInvalid}
+	}
 	s.NoChecksum, s.socketDir, s.noCMA = s.NoChecksum || !knob.CRC.Value(), knob.SocketDir.Value(), knob.CMA.Value() == "off"
 	if strings.EqualFold(s.Metadata, "P2PHANDSHAKE") { // Mooncake's name for no server
 		s.Metadata = ""
@@ -95,7 +100,11 @@ func (c Config) resolve() (s settings, err error) {
 func (s *settings) openRails() (*rails.Set, error) {
 	switch {
 	case s.TLS == nil:
-		return rails.Open(s.Links, s.Devices, s.Log)
+		set, err := rails.Open(s.Links, s.Devices, s.Log)
+		if len(set.Ports()) > 0 {
+			keyfile.WarnOfPlainText(s.Log)
+		}
+		return set, err
 	case s.Links == "rdma":
 		return nil, errors.New("RDMA is forced and TLS is set, but RDMA data is not encrypted: choose one of them")
 	}

@@ -3,7 +3,6 @@ package transfer
 import (
 	"cmp"
 	"context"
-	"crypto/sha256"
 	"errors"
 	"fmt"
 	"sync"
@@ -77,21 +76,17 @@ func (e *Engine) start(ctx context.Context) (err error) {
 		}
 	}
 	e.name = cmp.Or(s.Name, e.Addr())
-	var key []byte
-	if s.Secret != "" {
-		sum := sha256.Sum256(append(peernet.EngineChannel[:], s.Secret...))
-		key = sum[:]
-	}
 	if e.regions.rails, err = s.openRails(); err != nil {
 		return classified{err, ErrInvalid}
 	}
-	e.channel, err = peernet.Of(e.endpoint).OpenChannel(peernet.ChannelConfig{
-		ID: peernet.EngineChannel, Key: key, Name: e.name, TLS: s.TLS, OnlyTCP: s.Links == "tcp" || s.Links == "rdma",
+	channel := peernet.ChannelConfig{
+		ID: peernet.EngineChannel, Secret: s.secret, Name: e.name, TLS: s.TLS, OnlyTCP: s.Links == "tcp" || s.Links == "rdma",
 		RMA: rma.Options{NoChecksum: s.NoChecksum, NoCMA: s.noCMA, Rails: e.regions.rails, Log: s.Log}, Served: e.metrics.servedTo,
-	})
-	if err != nil {
+	}
+	if e.channel, err = peernet.Of(e.endpoint).OpenChannel(channel); err != nil {
 		return fmt.Errorf("an endpoint can have one transfer engine: %w", err)
 	}
+	peernet.Of(e.endpoint).WarnIfOpen(&channel, s.Log, "the transfer engine", "access the memory that it shares")
 	e.regions.table = e.channel.Regions()
 	e.channel.Handle(methodPing, func(context.Context, peernet.Address, []byte) ([]byte, error) { return nil, nil })
 	e.channel.Handle(methodRegions, func(context.Context, peernet.Address, []byte) ([]byte, error) { return e.regions.listing(), nil })

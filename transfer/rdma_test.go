@@ -2,6 +2,9 @@ package transfer_test
 
 import (
 	"crypto/tls"
+	"errors"
+	"log/slog"
+	"strings"
 	"testing"
 	"time"
 
@@ -55,6 +58,23 @@ func TestChoiceOfRDMA(t *testing.T) {
 	_, err = transfer.Open(t.Context(), transfer.Config{Links: "rdma", Devices: "none"})
 	require.ErrorIs(t, err, transfer.ErrInvalid)
 	require.ErrorContains(t, err, "RDMA is forced")
+}
+
+func TestEncryptionKeepsRDMAAndWarnsOnce(t *testing.T) {
+	simulateRDMA(t)
+	t.Setenv("SERRY_ENCRYPT", "on")
+	var log strings.Builder
+	cfg := transfer.Config{Secret: strings.Repeat("s", 32), Log: slog.New(slog.NewTextHandler(&log, nil))}
+	e, target := openOnOwnHost(t, cfg), openOnOwnHost(t, cfg)
+	memory, local := random(1, 3<<20), make([]byte, 3<<20)
+	register(t, target, memory)
+	register(t, e, local)
+	p, key := connect(t, e, target.Addr())
+	require.NoError(t, p.Transfer(t.Context(), one(transfer.Read, key, local), plain))
+	require.Equal(t, digest(memory), digest(local))
+	require.Equal(t, "rdma", p.Transport())
+	require.NoError(t, errors.Join(e.Close(), target.Close()))
+	require.Equal(t, 1, strings.Count(log.String(), "that traffic is not encrypted"))
 }
 
 func TestUnregisterStopsTheAdapter(t *testing.T) {

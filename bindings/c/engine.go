@@ -9,15 +9,15 @@ import "C"
 import (
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
-	"os"
+	"slices"
 	"strings"
 	"sync"
 	"time"
 	"unsafe"
 
 	"github.com/serry-project/serry/endpoint"
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/cluster/metadata"
 	"github.com/serry-project/serry/transfer"
@@ -172,19 +172,14 @@ func engineConfigOf(c *C.serry_engine_config) (cfg transfer.Config, err error) {
 }
 
 func mutualTLS(certFile, keyFile, caFile string) (*tls.Config, error) {
-	cert, err := tls.LoadX509KeyPair(certFile, keyFile)
+	if slices.Contains([]string{certFile, keyFile, caFile}, "") {
+		return nil, refuse(C.SERRY_ERR_ARGUMENT, "TLS needs all of tls_cert, tls_key and tls_ca")
+	}
+	files, err := keyfile.OpenTLS(certFile, keyFile, caFile, nil)
 	if err != nil {
-		return nil, refuse(C.SERRY_ERR_ARGUMENT, "tls_cert %q and tls_key %q: %v", certFile, keyFile, err)
+		return nil, refuse(C.SERRY_ERR_ARGUMENT, "tls_cert, tls_key and tls_ca: %v", err)
 	}
-	text, err := os.ReadFile(caFile)
-	pool := x509.NewCertPool()
-	if err == nil && !pool.AppendCertsFromPEM(text) {
-		err = errors.New("the file has no certificate in PEM")
-	}
-	if err != nil {
-		return nil, refuse(C.SERRY_ERR_ARGUMENT, "tls_ca %q: %v", caFile, err)
-	}
-	return &tls.Config{Certificates: []tls.Certificate{cert}, RootCAs: pool, ClientCAs: pool, ClientAuth: tls.RequireAndVerifyClientCert}, nil
+	return files.Mutual(), nil
 }
 
 // bounded runs f with a timeout, and cancels it early if the program's interrupt callback asks for that.

@@ -8,9 +8,9 @@ import (
 // variableGroups orders the environment variables for serry env and the manual. What most users need comes first. A name that ends in *
 // stands for all that start so, and that no group names exactly.
 var variableGroups = []struct{ heading, names string }{
-	{"Most used", "SERRY_SECRET SERRY_SOCKET_IFNAME SERRY_ON_FAILURE SERRY_LOG SERRY_HEARTBEAT_LIMIT SERRY_QUORUM_TIMEOUT SERRY_WITNESS " +
+	{"Most used", "SERRY_SECRET SERRY_SECRET_FILE SERRY_SOCKET_IFNAME SERRY_ON_FAILURE SERRY_LOG SERRY_HEARTBEAT_LIMIT SERRY_QUORUM_TIMEOUT SERRY_WITNESS " +
 		"SERRY_METRICS_ADDR SERRY_RDMA_DEVICES SERRY_LINKS SERRY_ANY_ORDER"},
-	{"The proxy, the store and transfers", "SERRY_ADMIN_TOKEN SERRY_STORE_REPLICAS SERRY_TRANSFER_* SERRY_SGLANG_WEIGHTS"},
+	{"The proxy, the store and transfers", "SERRY_ADMIN_TOKEN SERRY_ENCRYPT SERRY_STORE_REPLICAS SERRY_TRANSFER_* SERRY_SGLANG_WEIGHTS"},
 	{"Starting and joining", "SERRY_RENDEZVOUS SERRY_REJOIN SERRY_MIN_SIZE SERRY_PEERS SERRY_PYTHON SERRY_SOCKET_DIR SERRY_SHM_BYTES"},
 	{"RDMA", "SERRY_RDMA_* SERRY_TOPOLOGY MC_* NCCL_*"},
 	{"GPUs", "SERRY_EP_KERNELS SERRY_EP_FIXED_SHAPES SERRY_CUDA* CUDA_*"},

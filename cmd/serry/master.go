@@ -12,12 +12,12 @@ import (
 	"strconv"
 	"strings"
 	"time"
-	"unicode"
 
 	"github.com/spf13/cobra"
 
 	"github.com/serry-project/serry/cmd/serry/internal/admin"
 	"github.com/serry-project/serry/cmd/serry/internal/outfile"
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/base/redact"
 	"github.com/serry-project/serry/internal/cluster/metadata"
@@ -35,7 +35,8 @@ $XDG_STATE_HOME/serry/master-PORT, or else ~/.local/state/serry/master-PORT. Wit
 share it elect a leader.
 
 --http serves the status page, Prometheus metrics and the admin routes. Unless it is on loopback, calls that change anything
-need the token in SERRY_ADMIN_TOKEN or --token-file. Set SERRY_SECRET here and in all clients to authenticate them.`
+need the token in SERRY_ADMIN_TOKEN or --token-file. Set SERRY_SECRET or SERRY_SECRET_FILE here and in all clients to
+authenticate them, and SERRY_ENCRYPT=on to encrypt their traffic.`
 
 const masterExample = `  serry master
   serry master --listen 10.0.0.1 --dir /var/lib/serry --quota team-a=200GB
@@ -151,19 +152,20 @@ func defaultStateDir(port uint64) (string, error) {
 	return dir, nil
 }
 
-func (m *masterFlags) token() (token string, err error) {
-	if m.tokenFile == "" {
-		token, err = knob.AdminToken.Get()
-	} else {
-		token, err = readText("--token-file", m.tokenFile)
-		if err == nil && token == "" {
-			err = fmt.Errorf("--token-file %s: the file is empty", m.tokenFile)
+// token returns a function that gives the present admin token.
+func (m *masterFlags) token() (func() string, error) {
+	if m.tokenFile != "" {
+		file, err := keyfile.Text(m.tokenFile, nil, keyfile.Token)
+		if err != nil {
+			return nil, fmt.Errorf("--token-file: %w", err)
 		}
+		return file.Get, nil
 	}
-	if err == nil && strings.ContainsFunc(token, func(r rune) bool { return r > unicode.MaxASCII || unicode.IsControl(r) }) {
-		err = errors.New("the admin token must be one line of ASCII; make one with: openssl rand -hex 32")
+	token := knob.AdminToken.Value()
+	if _, err := keyfile.Token(token); err != nil {
+		return nil, fmt.Errorf("SERRY_ADMIN_TOKEN: %w", err)
 	}
-	return token, err
+	return func() string { return token }, nil
 }
 
 // masterAddresses is what serry master prints when it listens.
@@ -223,7 +225,7 @@ func (m *masterFlags) run(cmd *cobra.Command, s *signals) error {
 		addresses.Events = "tcp" + strings.TrimPrefix(httpURL(events, ""), "http")
 	}
 	if web != nil {
-		handler := admin.New(server, web.Addr(), token)
+		handler := admin.New(server, web.Addr(), token, m.tls.files)
 		handler.Events = counters
 		defer handler.Close()
 		defer serveHTTP(web, handler, 6*time.Minute, ended).Close()

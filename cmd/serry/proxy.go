@@ -55,6 +55,10 @@ func proxyCommand() *cobra.Command {
   serry proxy --instance 'http://a:8000?events=5557' --instance 'http://b:8000?events=5557' --tokenizer ./model
   serry proxy --router http://smg:30000`,
 		RunE: func(cmd *cobra.Command, args []string) error {
+			o.cfg.Log = slog.New(slog.NewTextHandler(cmd.ErrOrStderr(), nil))
+			if o.json {
+				o.cfg.Log = slog.New(slog.NewJSONHandler(cmd.ErrOrStderr(), nil))
+			}
 			if err := o.resolve(args); err != nil {
 				return &exitCode{exitUsage, err}
 			}
@@ -88,13 +92,12 @@ func runProxy(cmd *cobra.Command, o *proxyFlags) error {
 		return err
 	}
 	cfg.AdminToken, cfg.APIKey = strings.TrimSpace(cfg.AdminToken), strings.TrimSpace(cfg.APIKey)
-	cfg.AdminOpen, cfg.Log = l.Addr().(*net.TCPAddr).IP.IsLoopback(), slog.New(slog.NewTextHandler(cmd.ErrOrStderr(), nil))
+	cfg.AdminOpen = l.Addr().(*net.TCPAddr).IP.IsLoopback()
 	url := httpURL(l, "")
 	if cfg.Certificate != nil {
 		url = "https" + strings.TrimPrefix(url, "http")
 	}
 	if o.json {
-		cfg.Log = slog.New(slog.NewJSONHandler(cmd.ErrOrStderr(), nil))
 		url = fmt.Sprintf("{\"url\": %q}", url)
 	}
 	tracer, stopTracing, err := startTracing(cfg.Log)

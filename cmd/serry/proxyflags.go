@@ -13,6 +13,7 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/model/tokenizer"
 	"github.com/serry-project/serry/internal/proxy"
@@ -287,7 +288,7 @@ func (o *proxyFlags) resolveSecrets() (err error) {
 		return errors.New("give both --tls-cert and --tls-key")
 	}
 	if o.tlsCert != "" {
-		if o.cfg.Certificate, err = proxy.Certificate(o.tlsCert, o.tlsKey); err != nil {
+		if o.cfg.Certificate, err = keyfile.OpenTLS(o.tlsCert, o.tlsKey, "", o.cfg.Log); err != nil {
 			return fmt.Errorf("--tls-cert and --tls-key: %w", err)
 		}
 	}
@@ -300,14 +301,14 @@ func (o *proxyFlags) resolveSecrets() (err error) {
 
 // keyFile reads the key file that a flag names, or returns nil if the flag was not given. An empty path, as from an unset shell variable,
 // is an error, because it must not turn authentication off.
-func (o *proxyFlags) keyFile(flag, path string) (*proxy.Secret[proxy.Keys], error) {
+func (o *proxyFlags) keyFile(flag, path string) (*keyfile.File[keyfile.Keys], error) {
 	if !o.flags.Changed(flag) {
 		return nil, nil
 	}
 	if _, err := os.Stat(path); errors.Is(err, os.ErrNotExist) { // do not print the path: the user may have passed the key itself
 		return nil, fmt.Errorf("--%s: there is no such file; give the path of a file that has the key", flag)
 	}
-	keys, err := proxy.KeyFile(path)
+	keys, err := keyfile.APIKeys(path, o.cfg.Log)
 	if err != nil {
 		return nil, fmt.Errorf("--%s: %w", flag, err)
 	}

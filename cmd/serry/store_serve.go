@@ -151,7 +151,7 @@ func (v *serveFlags) run(cmd *cobra.Command, s *signals) (err error) {
 	}
 	ended, metricsURL := make(chan error, 1), ""
 	if web != nil {
-		defer serveHTTP(web, admin.Owner(client), time.Minute, ended).Close()
+		defer serveHTTP(web, admin.Owner(client, v.tls.files), time.Minute, ended).Close()
 		metricsURL = httpURL(web, "/metrics")
 	}
 	v.announce(cmd.OutOrStdout(), client, metricsURL)

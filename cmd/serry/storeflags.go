@@ -2,15 +2,14 @@ package main
 
 import (
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
-	"os"
 	"strings"
 
 	"github.com/spf13/pflag"
 
 	"github.com/serry-project/serry/internal/base/bytesize"
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/store"
 )
 
@@ -57,7 +56,10 @@ func (v quotasValue) Set(text string) error {
 }
 
 // tlsFlags name the PEM files of a master or a client.
-type tlsFlags struct{ cert, key, ca string }
+type tlsFlags struct {
+	cert, key, ca string
+	files         *keyfile.TLS // set by config; nil without TLS
+}
 
 func (t *tlsFlags) add(f *pflag.FlagSet) {
 	f.StringVar(&t.cert, "tls-cert", "", "PEM `file` with this process's certificate; turns on mutual TLS for the pool's TCP connections")
@@ -65,37 +67,17 @@ func (t *tlsFlags) add(f *pflag.FlagSet) {
 	f.StringVar(&t.ca, "tls-ca", "", "PEM `file` with the authority that signs the certificates of the pool")
 }
 
-func (t *tlsFlags) config() (*tls.Config, error) {
+func (t *tlsFlags) config() (_ *tls.Config, err error) {
 	if *t == (tlsFlags{}) {
 		return nil, nil
 	}
 	if t.cert == "" || t.key == "" || t.ca == "" {
 		return nil, &exitCode{exitUsage, errors.New("TLS needs all of --tls-cert, --tls-key and --tls-ca")}
 	}
-	cert, err1 := readText("--tls-cert", t.cert)
-	key, err2 := readText("--tls-key", t.key)
-	ca, err3 := readText("--tls-ca", t.ca)
-	if err := errors.Join(err1, err2, err3); err != nil {
-		return nil, err
+	if t.files, err = keyfile.OpenTLS(t.cert, t.key, t.ca, nil); err != nil {
+		return nil, fmt.Errorf("--tls-cert, --tls-key and --tls-ca: %w", err)
 	}
-	pair, err := tls.X509KeyPair([]byte(cert), []byte(key))
-	if err != nil {
-		return nil, fmt.Errorf("--tls-cert %s and --tls-key %s: %w", t.cert, t.key, err)
-	}
-	roots := x509.NewCertPool()
-	if !roots.AppendCertsFromPEM([]byte(ca)) {
-		return nil, fmt.Errorf("--tls-ca %s: the file has no PEM certificate", t.ca)
-	}
-	return &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: roots, ClientCAs: roots, ClientAuth: tls.RequireAndVerifyClientCert}, nil
-}
-
-// readText returns the file that a flag names, without a BOM and surrounding white space.
-func readText(flag, path string) (string, error) {
-	b, err := os.ReadFile(path)
-	if err != nil {
-		return "", fmt.Errorf("%s: %w", flag, err)
-	}
-	return strings.TrimSpace(strings.TrimPrefix(string(b), "\ufeff")), nil
+	return t.files.Mutual(), nil
 }
 
 // storeExit gives an error of the store its exit code.

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/tidwall/gjson"
 
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/proxy/liveness"
 	"github.com/serry-project/serry/internal/proxy/policy"
 	"github.com/serry-project/serry/internal/testing/long"
@@ -129,15 +130,14 @@ func TestEachAttemptHasItsOwnID(t *testing.T) {
 }
 
 // rewrite replaces a key file, and lets the proxy read it at once.
-func rewrite(t *testing.T, secret *Secret[Keys], text string) {
-	require.NoError(t, os.WriteFile(secret.path, []byte(text), 0o600))
-	secret.mu.Lock()
-	defer secret.mu.Unlock()
-	secret.readAt = secret.readAt.Add(-reloadInterval)
+func rewrite(t *testing.T, file *keyfile.File[keyfile.Keys], text string) {
+	require.NoError(t, os.WriteFile(file.Path()+".new", []byte(text), 0o600))
+	require.NoError(t, os.Rename(file.Path()+".new", file.Path()))
+	file.Reload()
 }
 
 func TestInstanceThatRefusesTheProxysKey(t *testing.T) {
-	clients, _ := keyFile(t, "alice")
+	clients := keyFile(t, "alice", nil)
 	r := start(t, func(c *Config) { inTurns(c); c.ClientKeys, c.APIKey = clients, "first" }, policy.Plain, policy.Plain)
 	alice := []string{"X-Api-Key", "alice"}
 	r.engines[0].guarding("/v1", "second")
@@ -172,9 +172,9 @@ func TestInstanceThatRefusesALentKey(t *testing.T) {
 }
 
 func TestEnginesKeyChangesOneInstanceAtATime(t *testing.T) {
-	clients, _ := keyFile(t, "alice")
+	clients := keyFile(t, "alice", nil)
 	for _, during := range []string{"second\nfirst\n", "second\n"} {
-		keys, _ := keyFile(t, "first\n")
+		keys := keyFile(t, "first\n", nil)
 		r := start(t, func(c *Config) { inTurns(c); c.ClientKeys, c.EngineKey = clients, keys }, policy.Plain, policy.Plain)
 		allServed := func() {
 			for range 4 {
@@ -195,7 +195,7 @@ func TestEnginesKeyChangesOneInstanceAtATime(t *testing.T) {
 }
 
 func TestRouterWithTwoKeys(t *testing.T) {
-	keys, _ := keyFile(t, "first\nsecond\n")
+	keys := keyFile(t, "first\nsecond\n", nil)
 	r := start(t, func(c *Config) { c.Router, c.EngineKey = true, keys }, policy.Plain)
 	r.engines[0].guarding("/v1", "second")
 	r.served(r.post(whole))

@@ -23,7 +23,7 @@ var errKeyRefused = errors.New("it refuses the proxy's API key: check --engine-k
 func (c *Config) engineKeys() []string {
 	switch {
 	case c.EngineKey != nil:
-		return c.EngineKey.get(c.Log).all
+		return c.EngineKey.Get().All
 	case c.APIKey != "":
 		return []string{c.APIKey}
 	}

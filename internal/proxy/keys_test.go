@@ -17,23 +17,25 @@ import (
 	sdktrace "go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/sdk/trace/tracetest"
 
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/proxy/policy"
 )
 
-func keyFile(t *testing.T, text string) (*Secret[Keys], string) {
+func keyFile(t *testing.T, text string, log *slog.Logger) *keyfile.File[keyfile.Keys] {
 	path := filepath.Join(t.TempDir(), "keys")
 	require.NoError(t, os.WriteFile(path, []byte(text), 0o600))
-	keys, err := KeyFile(path)
+	keys, err := keyfile.APIKeys(path, log)
 	require.NoError(t, err)
-	return keys, path
+	return keys
 }
 
 func TestKeys(t *testing.T) {
 	var log bytes.Buffer
-	clients, _ := keyFile(t, "\ufeff# who\r\nsecret-a  # first\r\n\r\n\tsecret-b")
-	engines, _ := keyFile(t, "secret-e\n")
+	logger := slog.New(slog.NewTextHandler(&log, nil))
+	clients := keyFile(t, "\ufeff# who\r\nsecret-a  # first\r\n\r\n\tsecret-b", logger)
+	engines := keyFile(t, "secret-e\n", nil)
 	r := start(t, func(c *Config) {
-		c.ClientKeys, c.EngineKey, c.Log = clients, engines, slog.New(slog.NewTextHandler(&log, nil))
+		c.ClientKeys, c.EngineKey, c.Log = clients, engines, logger
 	}, policy.Plain)
 	for _, header := range [][]string{nil, {"Authorization", "Bearer secret-c"}, {"Authorization", "secret-a"}, {"X-Api-Key", "# who"}} {
 		for _, a := range apis {
@@ -71,27 +73,6 @@ func TestKeys(t *testing.T) {
 	require.NotContains(t, log.String(), "secret-")
 }
 
-func TestSyntaxIsNotAKey(t *testing.T) {
-	for _, text := range []string{"keys:\nsecret", "---\nsecret", "a,b", "alice=secret", "bob:secret", "secret#bob", "[keys]", `"secret"`, "\xff\xfea\x00"} {
-		_, err := parseKeys(text)
-		require.Error(t, err, text)
-	}
-	keys, err := parseKeys("sk-a_b.c+/d==\n")
-	require.NoError(t, err)
-	require.True(t, keys.has("sk-a_b.c+/d=="))
-}
-
-func FuzzKeys(f *testing.F) {
-	for _, text := range []string{"", "# a\n", "a\rb", "\xff\xfea\x00", `"a"`, "a #b\nc"} {
-		f.Add(text)
-	}
-	f.Fuzz(func(t *testing.T, text string) {
-		keys, err := parseKeys(text)
-		require.False(t, keys.has(""))
-		require.Equal(t, err == nil, keys.all != nil && keys.has(keys.all[0]))
-	})
-}
-
 func TestTLS(t *testing.T) {
 	source := httptest.NewTLSServer(nil) // for its certificate, and a client that trusts it
 	defer source.Close()
@@ -100,10 +81,10 @@ func TestTLS(t *testing.T) {
 	cert, key := filepath.Join(t.TempDir(), "cert"), filepath.Join(t.TempDir(), "key")
 	require.NoError(t, os.WriteFile(cert, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: source.Certificate().Raw}), 0o600))
 	require.NoError(t, os.WriteFile(key, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}), 0o600))
-	_, err = Certificate(key, cert)
+	_, err = keyfile.OpenTLS(key, cert, "", nil)
 	require.ErrorContains(t, err, "must be a certificate and its key")
 
-	r := start(t, func(c *Config) { c.Certificate, err = Certificate(cert, key) }, P, D)
+	r := start(t, func(c *Config) { c.Certificate, err = keyfile.OpenTLS(cert, key, "", nil) }, P, D)
 	require.NoError(t, err)
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)

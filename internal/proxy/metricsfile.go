@@ -1,14 +1,16 @@
 package proxy
 
 import (
-	"bytes"
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	dto "github.com/prometheus/client_model/go"
 	"github.com/prometheus/common/expfmt"
 	"github.com/prometheus/common/model"
+
+	"github.com/serry-project/serry/internal/base/keyfile"
 )
 
 // metricsFile is a file in Prometheus' text format that another program keeps up to date, such as the launcher of the engines.
@@ -28,12 +30,12 @@ func (m metricsFile) Gather() ([]*dto.MetricFamily, error) {
 
 // ReadMetrics reads a Config.MetricsFile.
 func ReadMetrics(path string) ([]*dto.MetricFamily, error) {
-	text, err := readSmallFile(path)
+	text, err := keyfile.Read(path)
 	if err != nil {
 		return nil, err
 	}
 	parser := expfmt.NewTextParser(model.UTF8Validation)
-	families, err := parser.TextToMetricFamilies(bytes.NewReader(text))
+	families, err := parser.TextToMetricFamilies(strings.NewReader(text))
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}

@@ -105,7 +105,7 @@ func TestInfinityKeepsItsMeaning(t *testing.T) {
 }
 
 func TestRouteThatTheEnginesKeyDoesNotGuard(t *testing.T) {
-	clients, _ := keyFile(t, "alice")
+	clients := keyFile(t, "alice", nil)
 	for name, c := range map[string]struct {
 		guarded string
 		change  func(*Config)

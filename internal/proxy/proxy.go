@@ -19,7 +19,9 @@ import (
 	"go.opentelemetry.io/otel/trace"
 	"golang.org/x/sync/semaphore"
 
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/model/tokenizer"
+	"github.com/serry-project/serry/internal/observe/certmetric"
 	"github.com/serry-project/serry/internal/proxy/discover"
 	"github.com/serry-project/serry/internal/proxy/failover"
 	"github.com/serry-project/serry/internal/proxy/kvevents"
@@ -68,10 +70,10 @@ type Config struct {
 
 	MetricsFile string // if set, /metrics also has the metrics in this file
 
-	Certificate *Secret[*tls.Certificate] // if set, the server speaks TLS
-	ClientKeys  *Secret[Keys]             // if set, clients need one of these keys, which is not forwarded
-	EngineKey   *Secret[Keys]             // if set, it replaces APIKey
-	Tracer      trace.Tracer              // if set, requests have spans
+	Certificate *keyfile.TLS                // if set, the server speaks TLS
+	ClientKeys  *keyfile.File[keyfile.Keys] // if set, clients need one of these keys, which is not forwarded
+	EngineKey   *keyfile.File[keyfile.Keys] // if set, it replaces APIKey
+	Tracer      trace.Tracer                // if set, requests have spans
 
 	PassRoutes []Route // these reach the engines too, besides the known routes for clients
 
@@ -138,7 +140,7 @@ func New(cfg Config) *Proxy {
 	p.records = &recordPool{limit: cfg.MaxBuffered / 2, each: cfg.MaxBody, shares: map[*recordShare]int64{}}
 	p.records.onDrop = p.metrics.addRecords(p.records).Inc
 	p.fleet = newFleet(&p.cfg, p.transport, p.metrics)
-	p.metrics.registry.MustRegister(instanceCollector{p.fleet})
+	p.metrics.registry.MustRegister(instanceCollector{p.fleet}, certmetric.Of(cfg.Certificate))
 	p.routes()
 	p.serving, p.interrupt = context.WithCancel(context.Background())
 	ctx, cancel := context.WithCancel(context.Background())
@@ -172,8 +174,8 @@ func (p *Proxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 func (p *Proxy) Server() *http.Server {
 	s := &http.Server{Handler: p, ReadHeaderTimeout: p.cfg.ClientTimeout, IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 64 << 10,
 		ErrorLog: slog.NewLogLogger(p.cfg.Log.Handler(), slog.LevelWarn)}
-	if certificate := p.cfg.Certificate; certificate != nil {
-		s.TLSConfig = &tls.Config{GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return certificate.get(p.cfg.Log), nil }}
+	if p.cfg.Certificate != nil {
+		s.TLSConfig = &tls.Config{GetCertificate: p.cfg.Certificate.Certificate}
 	}
 	s.RegisterOnShutdown(func() { p.stopping.Store(true) })
 	return s

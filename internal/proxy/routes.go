@@ -35,7 +35,11 @@ func (p *Proxy) routes() {
 	}
 	handle("GET", "/health", func(w http.ResponseWriter, _ *http.Request) {
 		p.announcePlugin(w)
-		writeJSON(w, map[string]string{"status": "ok"})
+		body := map[string]string{"status": "ok"}
+		if problem := p.cfg.Certificate.Problem(); problem != "" { // a restart would not help, so the probe passes
+			body["status"], body["certificate_error"] = "degraded", problem
+		}
+		writeJSON(w, body)
 	})
 	handle("GET", "/readyz", p.readyz)
 	handle("GET", "/metrics", p.metrics.handler(metricsFile{&p.cfg}).ServeHTTP)

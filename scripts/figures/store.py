@@ -32,6 +32,17 @@ def store(runs: list[Any]) -> Table:
     return table
 
 
+@benchmark(
+    *(f"SERRY_ENCRYPT={on} SERRY_SECRET=$(openssl rand -hex 32) {BENCH} store --parts tcp --rounds 3 --json -" for on in ("off", "on"))
+)
+def encryption(runs: list[Any]) -> Table:
+    table = [["GB/s", "plain", "encrypted", "ratio"]]
+    for plain in select(runs[0]["store"], who="serry, Python, TCP"):
+        secure = one(runs[1]["store"], who=plain["who"], case=plain["case"])
+        table.append([plain["case"], speed(plain), speed(secure), number(plain["value"] / secure["value"])])
+    return table
+
+
 @benchmark(f"{BENCH} store --parts master,scale,restart,disk --rounds 3 --disk-dir build --json -")
 def store_master(runs: list[Any]) -> Table:
     rows = runs[0]["store"]

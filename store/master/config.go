@@ -28,7 +28,7 @@ type Config struct {
 	Etcd    string
 	Cluster string // default "default"
 
-	Secret string      // must be the same in all clients and masters (SERRY_SECRET)
+	Secret string      // must be the same in all clients and masters (SERRY_SECRET_FILE or SERRY_SECRET)
 	TLS    *tls.Config // encrypts the TCP connections of clients
 
 	ClientTTL   time.Duration // after this much silence a client loses its leases and puts, and its segments count as away (10 s)
@@ -67,7 +67,7 @@ func (c Config) resolve() (Config, error) {
 	if err := cmp.Or(errors.Join(knob.Check()...), c.check()); err != nil {
 		return c, fmt.Errorf("%w: %w", protocol.ErrInvalid, err)
 	}
-	c.Secret, c.Log = cmp.Or(c.Secret, knob.Secret.Value()), knob.Logger(c.Log)
+	c.Log = knob.Logger(c.Log)
 	for tenant, quota := range c.Quotas {
 		if err := checkQuota(tenant, quota); err != nil {
 			return c, err
@@ -99,11 +99,11 @@ func checkQuota(tenant string, bytes int64) error {
 	return setting.CheckName("tenant", tenant)
 }
 
-func (c *Config) policy() catalog.Policy {
+func (c *Config) policy(usesTLS bool) catalog.Policy {
 	return catalog.Policy{
 		ClientTTL: c.ClientTTL, LeaseTime: c.LeaseTime, SoftPinTime: c.SoftPinTime, HighWatermark: c.HighWatermark, EvictionRatio: c.EvictionRatio,
 		KeepSoftPinned: c.KeepSoftPinned, MaxObjects: c.MaxObjects, PreferLocal: c.PreferLocal, OffloadOnEvict: c.OffloadOnEvict,
-		PromoteAfter: c.PromoteAfter, StrictTenants: c.StrictTenants, BufferedSinks: c.TLS != nil, NoEviction: c.NoEviction,
+		PromoteAfter: c.PromoteAfter, StrictTenants: c.StrictTenants, BufferedSinks: usesTLS, NoEviction: c.NoEviction,
 		RandomPlacement: c.RandomPlacement,
 	}
 }

@@ -68,7 +68,7 @@ type leader struct {
 	activeUntil time.Duration // until this time, scans pause to make way for the calls of clients
 }
 
-func newLeader(ctx context.Context, cfg *Config, e *peernet.Endpoint, j journal.Journal) (*leader, error) {
+func newLeader(ctx context.Context, cfg *Config, e *peernet.Endpoint, channel peernet.ChannelConfig, j journal.Journal) (*leader, error) {
 	records, err := j.Load(ctx)
 	if err != nil {
 		return nil, err
@@ -86,11 +86,10 @@ func newLeader(ctx context.Context, cfg *Config, e *peernet.Endpoint, j journal.
 	l := &leader{
 		cfg: cfg, journal: j, address: e.Address().TCP[0], due: make(chan struct{}, 1), spaceWaitLock: make(chan struct{}, 1),
 		writes:  make(chan []journal.Change, 1),
-		catalog: catalog.New(cfg.policy(), state, fork.Rand.Uint64()), clockReadAt: host.Nanotime(),
+		catalog: catalog.New(cfg.policy(channel.UsesTLS()), state, fork.Rand.Uint64()), clockReadAt: host.Nanotime(),
 	}
 	l.ctx, l.cancel = context.WithCancel(context.Background())
-	channel := protocol.Channel(cfg.Secret)
-	channel.Name, channel.TLS = "the store's master", cfg.TLS
+	channel.Name = "the store's master"
 	channel.Streams = map[peernet.Kind]func(*peernet.Stream){protocol.StreamCalls: l.serveCalls, protocol.StreamOwner: l.serveOwner}
 	if l.channel, err = e.OpenChannel(channel); err != nil {
 		l.cancel()

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/base/redact"
 	"github.com/serry-project/serry/internal/cluster/etcdclient"
@@ -26,6 +27,7 @@ import (
 // Master is a running master. It is safe for concurrent use.
 type Master struct {
 	cfg      Config
+	channel  peernet.ChannelConfig // without the leader's streams
 	endpoint *peernet.Endpoint
 	etcd     *etcdclient.Client // etcd and election are nil unless Config.Etcd is set
 	election *journal.Election
@@ -52,6 +54,11 @@ func Start(ctx context.Context, cfg Config) (*Master, error) {
 
 func (m *Master) start(ctx context.Context) (err error) {
 	cfg := &m.cfg
+	secret, err := keyfile.OpenEncrypting(cfg.Secret, cfg.TLS != nil, cfg.Log)
+	if err != nil {
+		return fmt.Errorf("%w: %w", protocol.ErrInvalid, err)
+	}
+	m.channel = protocol.Channel(secret, cfg.TLS)
 	listen := peernet.Config{Listen: []string{cfg.Listen}, SocketDir: knob.SocketDir.Value(), Log: cfg.Log}
 	if cfg.Etcd != "" {
 		if listen.Via, err = m.openElection(ctx); err != nil {
@@ -61,6 +68,7 @@ func (m *Master) start(ctx context.Context) (err error) {
 	if m.endpoint, err = peernet.Open(ctx, listen); err != nil {
 		return err
 	}
+	m.endpoint.WarnIfOpen(&m.channel, cfg.Log, "the store's master", "read, change and remove all objects")
 	if m.election != nil {
 		ctx, m.cancel = context.WithCancel(context.Background())
 		m.running.Go(func() {
@@ -93,7 +101,7 @@ func (m *Master) openElection(ctx context.Context) (server string, err error) {
 
 // lead makes the master the leader of the pool that j stores. If that fails, it closes j.
 func (m *Master) lead(ctx context.Context, j journal.Journal) error {
-	l, err := newLeader(ctx, &m.cfg, m.endpoint, j)
+	l, err := newLeader(ctx, &m.cfg, m.endpoint, m.channel, j)
 	if err != nil {
 		_ = j.Close()
 		return err

@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/internal/protocol"
@@ -28,7 +29,7 @@ func TestPeerOfAnotherVersionIsLoggedCountedAndListed(t *testing.T) {
 	endpoint, err := peernet.Open(ctx, peernet.Config{Listen: []string{"127.0.0.1:0"}, Log: slog.New(slog.DiscardHandler)})
 	require.NoError(t, err)
 	defer endpoint.Close()
-	cfg := protocol.Channel("")
+	cfg := protocol.Channel(keyfile.Secret{}, nil)
 	cfg.Name, cfg.Info = "old owner", []byte{protocol.Version - 1}
 	channel, err := endpoint.OpenChannel(cfg)
 	require.NoError(t, err)

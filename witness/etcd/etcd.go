@@ -35,15 +35,15 @@ import (
 )
 
 func init() {
-	open := func(url, world string, log *slog.Logger) (witness.Witness, error) {
-		o, err := Parse(url)
+	fromURL := func(url, world string, log *slog.Logger) (witness.Witness, error) {
+		cfg, err := parse(url) // unlike Options, it follows the password's file
 		if err != nil {
 			return nil, err
 		}
-		return Open(o, world, log)
+		return openConfig(cfg, world, log)
 	}
-	witness.Register("etcd", open)
-	witness.Register("etcds", open)
+	witness.Register("etcd", fromURL)
+	witness.Register("etcds", fromURL)
 }
 
 // Etcd is the register of one world. It implements witness.Witness.
@@ -59,7 +59,11 @@ type Etcd struct {
 
 // Open returns the witness of a world, without waiting for etcd. An unreachable etcd first shows as an error of the founder's Create.
 func Open(o Options, world string, log *slog.Logger) (*Etcd, error) {
-	client, err := etcdclient.New(o.config())
+	return openConfig(o.config(), world, log)
+}
+
+func openConfig(o etcdclient.Config, world string, log *slog.Logger) (*Etcd, error) {
+	client, err := etcdclient.New(o)
 	if err != nil {
 		return nil, fmt.Errorf("witness: %w", err)
 	}

@@ -23,18 +23,26 @@ type Options struct {
 
 // Parse reads a URL; see the package comment.
 func Parse(s string) (Options, error) {
-	c, err := etcdclient.Parse(s)
+	c, err := parse(s)
 	if err != nil {
-		return Options{}, fmt.Errorf("witness: %s: %w", redact.URL(s), err)
+		return Options{}, err
 	}
 	return Options{
 		Endpoints: c.Members, Prefix: c.Prefix, User: c.User, Password: c.Password, Secure: c.Secure, CACert: c.CACert, Cert: c.Cert, Key: c.Key, TTL: c.TTL,
 	}, nil
 }
 
+func parse(url string) (etcdclient.Config, error) {
+	c, err := etcdclient.Parse(url)
+	if err != nil {
+		return c, fmt.Errorf("witness: %s: %w", redact.URL(url), err)
+	}
+	return c, nil
+}
+
 func (o *Options) config() etcdclient.Config {
 	return etcdclient.Config{
 		Members: o.Endpoints, User: o.User, Password: o.Password, Secure: o.Secure, CACert: o.CACert, Cert: o.Cert, Key: o.Key, TTL: o.TTL,
-		Timeout: o.DialTimeout,
+		Timeout: o.DialTimeout, Prefix: o.Prefix,
 	}
 }

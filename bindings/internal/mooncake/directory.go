@@ -14,7 +14,7 @@ import (
 	"github.com/serry-project/serry/transfer"
 )
 
-var errPrivate = errors.New("SERRY_SECRET is set, so only serry engines with the same secret can be peers")
+var errPrivate = errors.New("SERRY_SECRET or SERRY_SECRET_FILE is set, so only serry engines with the same secret can be peers")
 
 // peer is an immutable snapshot of another engine's address and registered buffers. Exactly one of native and foreign is set.
 type peer struct {

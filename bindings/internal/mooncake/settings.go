@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/bindings/internal/mooncake/tcpproto"
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/base/knob"
 )
 
@@ -22,7 +23,7 @@ type settings struct {
 	keys             tcpproto.Keys
 	forceTCP         bool
 	version, lanes   int  // the data protocol's version, and the connections for each Mooncake peer
-	private          bool // SERRY_SECRET is set, so Mooncake's protocol is off
+	private          bool // there is a secret, so Mooncake's protocol is off
 }
 
 // setting returns the value of a variable. Like Mooncake, it logs an invalid value and uses the default.
@@ -49,6 +50,6 @@ func readSettings(log *slog.Logger) settings {
 		forceTCP:      setting(knob.MCForceTCP, log) != "",
 		version:       setting(knob.MCProtocolVersion, log),
 		lanes:         setting(knob.MCLanes, log),
-		private:       setting(knob.Secret, log) != "",
+		private:       keyfile.InEnvironment(),
 	}
 }

@@ -1,7 +1,11 @@
 """Unmodified vLLM, SGLang and LMCache on mooncake.store."""
 
+import contextlib
 import json
+import os
 import pathlib
+import socket
+import struct
 import subprocess
 import threading
 import urllib.request
@@ -177,3 +181,49 @@ def test_vllm_hits_after_an_owner_dies(cluster):
     cluster.owners[0].kill()
     assert cluster.read(cases) < TOLERANCE
     assert cluster.read(cluster.write()) < TOLERANCE
+
+
+@contextlib.contextmanager
+def capture(ports):
+    """Yields the TCP packets of some ports of the loopback interface."""
+    packets, done = bytearray(), threading.Event()
+
+    def read():
+        while not done.is_set():
+            with contextlib.suppress(TimeoutError):
+                packet = tap.recv(1 << 17)
+                start = 4 * (packet[0] & 15)
+                if packet[9] == socket.IPPROTO_TCP and ports & set(struct.unpack_from("!HH", packet, start)):
+                    packets.extend(packet)
+
+    with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as tap:
+        tap.setsockopt(socket.SOL_SOCKET, 33, 256 << 20)  # SO_RCVBUFFORCE, so that no packet is dropped
+        tap.bind(("lo", 0x0800))
+        tap.settimeout(0.1)
+        reader = threading.Thread(target=read)
+        reader.start()
+        try:
+            yield packets
+        finally:
+            done.set()
+            reader.join()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@pytest.mark.parametrize("encrypt", ["on", "off"])
+def test_vllm_s_blocks_on_the_wire(tmp_path, monkeypatch, encrypt):
+    (tmp_path / "secret").write_text(os.urandom(32).hex() + "\n")
+    for name, value in {"SERRY_SECRET_FILE": tmp_path / "secret", "SERRY_ENCRYPT": encrypt, "SERRY_LINKS": "tcp"}.items():
+        monkeypatch.setenv(name, str(value))
+    with Cluster(tmp_path) as c:
+        c.start_all()
+        ports = {c.port} | {int(segment["address"].rpartition(":")[2]) for segment in c.pool()["segments"]}
+        with capture(ports) as packets:
+            assert c.read(c.write(1)) < TOLERANCE
+        listing = subprocess.check_output([serry_file("serry"), "store", "ls", "--master", c.address, "--json"], timeout=60)
+        blocks = {key: c.inspector.get(key) for key in (json.loads(line)["key"] for line in listing.splitlines())}
+    assert blocks and len(packets) > 3 * sum(map(len, blocks.values())), "two replicas and one load"
+    names = sum(key.encode() in packets for key in blocks)
+    values = sum(value[:32] in packets or value[-32:] in packets for value in blocks.values())
+    print(f"\n{len(packets)} bytes captured, with {names} of {len(blocks)} keys and {values} values")
+    assert names == values == (0 if encrypt == "on" else len(blocks))

@@ -66,15 +66,20 @@ func (k *Knob[T]) text() (value, from string) { return k.Text(getenv) }
 // surrounding white space and quotes, which env files leave behind.
 func (k *Knob[T]) Text(getenv func(string) string) (value, from string) {
 	for _, name := range append([]string{k.name}, k.aliases...) {
-		v := strings.TrimSpace(getenv(name))
-		if n := len(v); n >= 2 && v[0] == v[n-1] && (v[0] == '"' || v[0] == '\'') {
-			v = v[1 : n-1]
-		}
-		if v != "" {
+		if v := Unquote(getenv(name)); v != "" {
 			return v, name
 		}
 	}
 	return "", ""
+}
+
+// Unquote drops the white space and the quotes around a value.
+func Unquote(v string) string {
+	v = strings.TrimSpace(v)
+	if n := len(v); n >= 2 && v[0] == v[n-1] && (v[0] == '"' || v[0] == '\'') {
+		return v[1 : n-1]
+	}
+	return v
 }
 
 // printable returns a value without the secrets in it.

@@ -14,6 +14,12 @@ var (
 	Secret = add(text("SERRY_SECRET", "")).hidden().
 		does("Shared secret that authenticates every connection between ranks, and between transfer engines. It is never sent or stored. " +
 			"Use a long random string, the same in all of them.")
+	SecretFile = add(text("SERRY_SECRET_FILE", "")).
+			does("File that replaces SERRY_SECRET, so that the secret can change while processes run. It has one secret on each line. " +
+			"A process uses the first, accepts all, and reads the file again every second.")
+	Encrypt = add(boolean("SERRY_ENCRYPT", "off")).
+		does("Encrypts the TCP traffic of the store, transfers and weight updates, with TLS 1.3 and keys derived from the secret. " +
+			"Needs a secret of 32 characters or more, and must be the same in all peers. Collectives, RDMA and the rendezvous stay unencrypted.")
 	Peers = add(list("SERRY_PEERS", "")).hidden().
 		does("Comma-separated invitations (World.Invite) of running ranks. One live rank is enough to join without a rendezvous.")
 	Rejoin = add(counter("SERRY_REJOIN", "0")).

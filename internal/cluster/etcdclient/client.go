@@ -9,7 +9,6 @@ package etcdclient
 import (
 	"cmp"
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"slices"
@@ -24,6 +23,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/keyfile"
 )
 
 const (
@@ -42,7 +42,7 @@ var ErrClosed = errors.New("the etcd client is closed")
 // Client talks to one etcd cluster. It is safe for concurrent use.
 type Client struct {
 	cfg     Config
-	tls     *tls.Config
+	tls     *keyfile.TLS
 	members []*member
 	last    atomic.Int32 // the member that answered last
 	ctx     context.Context

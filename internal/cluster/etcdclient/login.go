@@ -15,13 +15,14 @@ import (
 // login holds the token of one connection and renews it when it has expired. The etcd client's own renewal sends the expired
 // token along with the password. etcd 3.4 refuses that, and the client then tries again until its deadline.
 type login struct {
-	user, password string
-	token          atomic.Pointer[string] // nil before the first login
-	renewing       chan struct{}          // a lock, as a channel so that waiting for it can be cancelled
+	user     string
+	password func() string
+	token    atomic.Pointer[string] // nil before the first login
+	renewing chan struct{}          // a lock, as a channel so that waiting for it can be cancelled
 }
 
 // loginOptions makes one connection log in before its first call, and again whenever its token has expired.
-func loginOptions(user, password string) []grpc.DialOption {
+func loginOptions(user string, password func() string) []grpc.DialOption {
 	l := &login{user: user, password: password, renewing: make(chan struct{}, 1)}
 	return []grpc.DialOption{grpc.WithPerRPCCredentials(l), grpc.WithChainUnaryInterceptor(l.intercept)}
 }
@@ -68,7 +69,7 @@ func (l *login) renew(ctx context.Context, cc *grpc.ClientConn, old *string) err
 	if l.token.Load() != old {
 		return nil
 	}
-	request := &etcdserverpb.AuthenticateRequest{Name: l.user, Password: l.password}
+	request := &etcdserverpb.AuthenticateRequest{Name: l.user, Password: l.password()}
 	answer, err := etcdserverpb.NewAuthClient(cc).Authenticate(ctx, request, grpc.WaitForReady(true))
 	if err != nil && !errors.Is(rpctypes.Error(err), rpctypes.ErrAuthNotEnabled) {
 		return err

@@ -3,6 +3,7 @@ package etcdclient
 import (
 	"cmp"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"net"
@@ -47,8 +48,10 @@ func (m *member) connect() (*clientv3.Client, error) {
 	}
 	pause := cmp.Or(m.maxBackoff, reconnectEvery)
 	c, creds, scheme := m.client, insecure.NewCredentials(), "http://"
+	var secure *tls.Config
 	if c.tls != nil {
-		creds, scheme = credentials.NewTLS(c.tls.Clone()), "https://"
+		secure = c.tls.Client()
+		creds, scheme = credentials.NewTLS(secure), "https://"
 	}
 	dial := []grpc.DialOption{
 		grpc.WithContextDialer(m.dial), grpc.WithTransportCredentials(handshake{creds, m}),
@@ -57,10 +60,10 @@ func (m *member) connect() (*clientv3.Client, error) {
 		}),
 	}
 	if c.cfg.Password != "" {
-		dial = append(dial, loginOptions(c.cfg.User, c.cfg.Password)...)
+		dial = append(dial, loginOptions(c.cfg.User, c.cfg.password)...)
 	}
 	etcd, err := clientv3.New(clientv3.Config{
-		Endpoints: []string{scheme + m.address}, TLS: c.tls,
+		Endpoints: []string{scheme + m.address}, TLS: secure,
 		Context: c.ctx, DialKeepAliveTime: 10 * time.Second, DialKeepAliveTimeout: 5 * time.Second,
 		Logger: zap.NewNop(), MaxUnaryRetries: 1, DialOptions: dial,
 	})
@@ -102,6 +105,9 @@ type handshake struct {
 }
 
 func (h handshake) ClientHandshake(ctx context.Context, name string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	if files := h.m.client.tls; files != nil { // they may have been renewed
+		h.TransportCredentials = credentials.NewTLS(files.Client())
+	}
 	c, info, err := h.TransportCredentials.ClientHandshake(ctx, name, raw)
 	if err != nil {
 		h.m.setProblem(fmt.Errorf("%w: %w", errServerClosed, err))

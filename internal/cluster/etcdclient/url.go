@@ -2,17 +2,15 @@ package etcdclient
 
 import (
 	"cmp"
-	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"net"
 	"net/url"
-	"os"
 	"strconv"
 	"strings"
 	"time"
 
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/base/redact"
 )
 
@@ -28,6 +26,8 @@ type Config struct {
 
 	TTL       time.Duration // the time to live of the witness's register
 	NoCompact bool          // the store's master does not compact etcd's history
+
+	passwordFile *keyfile.File[string] // if set, Password is only its first value
 }
 
 const separators = ",; "
@@ -110,11 +110,13 @@ func (c *Config) setOption(name, value string) (err error) {
 	case "user":
 		c.User = value
 	case "password-file":
-		password, err := os.ReadFile(value)
-		if err != nil {
+		c.passwordFile, err = keyfile.Text(value, nil, func(text string) (string, error) {
+			return strings.TrimRight(text, "\r\n"), nil
+		})
+		if err != nil && !errors.Is(err, keyfile.ErrEmpty) {
 			return fmt.Errorf("cannot read the password: %w", err)
 		}
-		c.Password = strings.TrimRight(string(password), "\r\n")
+		c.Password = c.password()
 	case "cacert":
 		c.CACert = value
 	case "cert":
@@ -137,8 +139,16 @@ func (c *Config) setOption(name, value string) (err error) {
 	return nil
 }
 
-// check validates the settings, and returns the TLS configuration, or nil if TLS is off.
-func (c *Config) check() (*tls.Config, error) {
+// password returns the present password.
+func (c *Config) password() string {
+	if c.passwordFile != nil {
+		return c.passwordFile.Get()
+	}
+	return c.Password
+}
+
+// check validates the settings, and returns the files of TLS, or nil if TLS is off.
+func (c *Config) check() (*keyfile.TLS, error) {
 	switch {
 	case len(c.Members) == 0:
 		return nil, errors.New("no endpoint is given")
@@ -151,29 +161,9 @@ func (c *Config) check() (*tls.Config, error) {
 	case !c.Secure && cmp.Or(c.CACert, c.Cert) == "":
 		return nil, nil
 	}
-	secure := &tls.Config{MinVersion: tls.VersionTLS12}
-	if c.CACert != "" {
-		pem, err := os.ReadFile(c.CACert)
-		if err != nil {
-			return nil, fmt.Errorf("cacert: %w", err)
-		}
-		secure.RootCAs = x509.NewCertPool()
-		if !secure.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, fmt.Errorf("cacert: %s has no certificate in PEM", c.CACert)
-		}
-	}
-	if c.Cert != "" {
-		first, err := tls.LoadX509KeyPair(c.Cert, c.Key)
-		if err != nil {
-			return nil, fmt.Errorf("cert and key: %w", err)
-		}
-		// The files are read for each connection, so that a certificate can be renewed.
-		secure.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
-			if current, err := tls.LoadX509KeyPair(c.Cert, c.Key); err == nil {
-				return &current, nil
-			}
-			return &first, nil
-		}
+	secure, err := keyfile.OpenTLS(c.Cert, c.Key, c.CACert, nil)
+	if err != nil {
+		return nil, fmt.Errorf("cacert, cert and key: %w", err)
 	}
 	return secure, nil
 }

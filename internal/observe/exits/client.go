@@ -23,7 +23,10 @@ type Client struct {
 	socket string
 	host   uint64
 	self   contacts // the fields of each list that never change
+	key    func() [16]byte
 	log    *slog.Logger
+
+	members []fault.Member // the argument of the last SetMembers
 
 	latest chan []fault.Member // holds the newest view that the goroutine has not taken
 	stop   func()
@@ -31,14 +34,14 @@ type Client struct {
 }
 
 // NewClient returns nil if no launcher is watching.
-func NewClient(m *mesh.Mesh, world [16]byte, key []byte, log *slog.Logger) *Client {
+func NewClient(m *mesh.Mesh, world [16]byte, key func() [16]byte, log *slog.Logger) *Client {
 	socket, _ := knob.LauncherSocket.Get()
 	if socket == "" {
 		return nil
 	}
 	stopped := make(chan struct{})
 	c := &Client{
-		socket: socket, host: m.Host(), self: contacts{World: world, Key: key, Self: m.Nonce()}, log: log,
+		socket: socket, host: m.Host(), self: contacts{World: world, Self: m.Nonce()}, key: key, log: log,
 		latest: make(chan []fault.Member, 1), stop: sync.OnceFunc(func() { close(stopped) }), done: make(chan struct{}),
 	}
 	go c.run(stopped)
@@ -54,7 +57,15 @@ func (c *Client) SetMembers(members []fault.Member) {
 	case <-c.latest:
 	default:
 	}
+	c.members = members
 	c.latest <- members
+}
+
+// Rekey gives the launcher the world's present key. It must not overlap SetMembers.
+func (c *Client) Rekey() {
+	if c != nil {
+		c.SetMembers(c.members)
+	}
 }
 
 // Close sends the launcher an empty list, because a mesh that closes tells its peers itself.
@@ -107,7 +118,8 @@ func send(conn net.Conn, list contacts) error {
 }
 
 func (c *Client) contactsOf(members []fault.Member) contacts {
-	list := c.self
+	list, key := c.self, c.key()
+	list.Key = key[:]
 	for _, m := range members {
 		if m.Host == c.host {
 			continue

@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -22,7 +23,7 @@ import (
 var (
 	quiet = slog.New(slog.DiscardHandler)
 	world = [16]byte{7}
-	key   = []byte("key")
+	key   = [16]byte{8}
 )
 
 // deaths is a mesh.Handler that passes on how peers died.
@@ -37,7 +38,7 @@ func (deaths) Tick(time.Duration) time.Duration { return 0 }
 
 // openHost starts a mesh that counts as a host of its own, and that heartbeats never suspect.
 func openHost(t *testing.T, dir string, d deaths) *mesh.Mesh {
-	m, err := mesh.Open(t.Context(), mesh.Config{World: world, Key: key, Arena: 1 << 20, SocketDir: dir, HeartbeatLimit: time.Hour})
+	m, err := mesh.Open(t.Context(), mesh.Config{World: world, Key: key[:], Arena: 1 << 20, SocketDir: dir, HeartbeatLimit: time.Hour})
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = m.Close() })
 	require.NoError(t, m.Start(d))
@@ -55,10 +56,20 @@ func TestRank(t *testing.T) {
 	m := openHost(t, dir, make(deaths, 1))
 	p, err := m.Connect(t.Context(), addr)
 	require.NoError(t, err)
-	c := NewClient(m, world, key, quiet)
+	var rotated atomic.Bool
+	c := NewClient(m, world, func() [16]byte {
+		if rotated.Load() {
+			return key
+		}
+		return [16]byte{}
+	}, quiet)
+	taken := func() bool { return len(c.latest) == 0 }
+	c.SetMembers([]fault.Member{{Nonce: p.Nonce(), Host: m.Host() + 1, Addr: addr}})
+	require.Eventually(t, taken, time.Minute, time.Millisecond)
+	rotated.Store(true)
 	for range 3 { // when the third list is taken, the first two are sent
-		c.SetMembers([]fault.Member{{Nonce: p.Nonce(), Host: m.Host() + 1, Addr: addr}})
-		require.Eventually(t, func() bool { return len(c.latest) == 0 }, time.Minute, time.Millisecond)
+		c.Rekey()
+		require.Eventually(t, taken, time.Minute, time.Millisecond)
 	}
 	fmt.Print("ready")
 	_, _ = io.Copy(io.Discard, os.Stdin)

@@ -44,7 +44,7 @@ func (f File) Targets(context.Context) ([]Target, error) {
 		return nil, fmt.Errorf("%s is larger than 1 MiB", f.path)
 	}
 	var targets []Target
-	for i, line := range strings.Split(strings.TrimPrefix(string(text), "\ufeff"), "\n") {
+	for i, line := range strings.Split(lineEnds.Replace(string(text)), "\n") {
 		line, _, _ = strings.Cut(line, "#")
 		if strings.TrimSpace(line) == "" {
 			continue
@@ -63,3 +63,5 @@ func (f File) Targets(context.Context) ([]Target, error) {
 }
 
 func (f File) String() string { return "file://" + f.path }
+
+var lineEnds = strings.NewReplacer("\r\n", "\n", "\r", "\n", "\ufeff", "")

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -19,6 +18,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/base/knob"
 )
 
@@ -30,8 +30,8 @@ const maxPodList = 256 << 20
 // Cluster lists the pods of one Kubernetes namespace. That takes a single GET request, so it does not use client-go, which would double the
 // size of the program.
 type Cluster struct {
-	pods   string // the URL of the list of pods
-	token  string // the path of the token file, which Kubernetes renews; empty for none
+	pods   string                // the URL of the list of pods
+	token  *keyfile.File[string] // nil for none
 	client *http.Client
 }
 
@@ -46,15 +46,18 @@ func NewCluster(api, namespace, account string) (*Cluster, error) {
 		if host == "" {
 			return nil, errors.New("this is not a Kubernetes pod: run kubectl proxy, and give its URL to --kube-api")
 		}
-		authority, err := os.ReadFile(filepath.Join(account, "ca.crt"))
+		authority, err := keyfile.OpenTLS("", "", filepath.Join(account, "ca.crt"), nil)
+		if err == nil {
+			c.token, err = keyfile.Text(filepath.Join(account, "token"), nil, keyfile.Token)
+		}
 		if err != nil {
 			return nil, fmt.Errorf("the pod has no service account; set automountServiceAccountToken: %w", err)
 		}
-		transport.TLSClientConfig = &tls.Config{RootCAs: x509.NewCertPool()}
-		transport.TLSClientConfig.RootCAs.AppendCertsFromPEM(authority)
+		transport.DialTLSContext = func(ctx context.Context, network, address string) (net.Conn, error) {
+			return (&tls.Dialer{Config: authority.Client()}).DialContext(ctx, network, address)
+		}
 		own, _ := os.ReadFile(filepath.Join(account, "namespace"))
 		api, namespace = "https://"+net.JoinHostPort(host, port), cmp.Or(namespace, strings.TrimSpace(string(own)))
-		c.token = filepath.Join(account, "token")
 	} else if u, err := url.Parse(api); err != nil || u.Host == "" || u.User != nil || u.Scheme != "http" && u.Scheme != "https" {
 		return nil, errors.New("--kube-api: want a URL without a password, such as http://127.0.0.1:8001")
 	}
@@ -105,12 +108,9 @@ func (s *podSource) Targets(ctx context.Context) ([]Target, error) {
 	if err != nil {
 		return nil, err
 	}
-	if s.token != "" {
-		token, err := os.ReadFile(s.token)
-		if err != nil {
-			return nil, err
-		}
-		request.Header.Set("Authorization", "Bearer "+strings.TrimSpace(string(token)))
+	if s.token != nil {
+		s.token.Reload()
+		request.Header.Set("Authorization", "Bearer "+s.token.Get())
 	}
 	response, err := s.client.Do(request)
 	if err != nil {

@@ -40,6 +40,12 @@ var listeners = map[string][]string{
 	"internal/transport/costs/net_linux.go":                    nil,
 }
 
+// ofEngines has the rows of the ports that vLLM and SGLang open in our recipes.
+var ofEngines = []string{
+	"An engine's API, with our plugin", "Its routes for [weight updates](weights.md)", "A prefiller's bootstrap port",
+	"vLLM's KV events, and their replay",
+}
+
 // defaultsIn names the file that has the default port of a row.
 var defaultsIn = map[string]string{
 	"`serry metadata`":          "cmd/serry/metadata.go",
@@ -58,6 +64,9 @@ func TestPorts(t *testing.T) {
 		return string(text)
 	}
 	wanted := map[string]bool{}
+	for _, row := range ofEngines {
+		wanted[row] = true
+	}
 	trackedFiles(t, func(name, _ string) {
 		if ext := filepath.Ext(name); ext != ".go" && ext != ".py" || notProduct.MatchString(name) {
 			return
@@ -70,7 +79,9 @@ func TestPorts(t *testing.T) {
 		}
 	})
 	found := map[string]bool{}
-	for line := range strings.Lines(read("docs/reference/security.md")) {
+	_, section, _ := strings.Cut(read("docs/reference/security.md"), "\n## Ports\n")
+	section, _, _ = strings.Cut(section, "\n## ")
+	for line := range strings.Lines(section) {
 		cells := strings.Split(strings.TrimPrefix(line, "| "), " | ")
 		if !strings.HasPrefix(line, "| ") || cells[0] == "port" {
 			continue

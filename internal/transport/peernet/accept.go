@@ -2,7 +2,6 @@ package peernet
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"log/slog"
 	"net"
@@ -134,7 +133,7 @@ func (e *Endpoint) accept(l net.Listener) {
 // its handler.
 func (e *Endpoint) greet(in *incoming) (serve func(), err error) {
 	c := in.Conn
-	var usedTLS *tls.Config
+	var used protection
 	_ = c.SetDeadline(time.Now().Add(helloTimeout))
 	if tcp, ok := c.(*net.TCPConn); ok {
 		proto, err := sniff(tcp)
@@ -148,13 +147,13 @@ func (e *Endpoint) greet(in *incoming) (serve func(), err error) {
 		case err != nil:
 			return nil, err
 		case proto == protoTLS:
-			if c, usedTLS, err = e.acceptTLS(tcp); err != nil {
+			if c, used, err = e.acceptTLS(tcp); err != nil {
 				return nil, err
 			}
 		}
 	}
 	s := newStream(e.tasks.ctx, c)
-	ch, err := s.accept(e, usedTLS, func() { in.greeted.Store(true) })
+	ch, err := s.accept(e, used, func() { in.greeted.Store(true) })
 	if err != nil {
 		return nil, err
 	}

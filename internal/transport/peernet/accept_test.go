@@ -181,9 +181,9 @@ func FuzzHandshake(f *testing.F) {
 			}()
 			var err error
 			if dial {
-				_, err = c.openStream(context.Background(), a, kindCalls, [16]byte{}, "")
+				_, err = c.OpenStream(context.Background(), a, kindCalls, [16]byte{})
 			} else {
-				_, err = newStream(context.Background(), a).accept(c.e, nil, func() {})
+				_, err = newStream(context.Background(), a).accept(c.e, protection{}, func() {})
 			}
 			require.Error(t, err, "accepted without the key")
 			a.Close()

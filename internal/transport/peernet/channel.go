@@ -8,24 +8,27 @@ import (
 	"net"
 	"sync"
 
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/transport/region"
 	"github.com/serry-project/serry/internal/transport/rma"
 )
 
 // ChannelConfig describes one user of an endpoint.
 type ChannelConfig struct {
-	ID      [16]byte    // equal in all processes that talk to each other
-	Key     []byte      // the shared secret that authenticates every connection
-	Name    string      // this side's name in errors and logs
-	TLS     *tls.Config // if set, TCP connections must use it, in both directions
-	OnlyTCP bool        // calls and one-sided access use TCP also within a host
-	RMA     rma.Options // the channel closes RMA.Rails
+	ID      [16]byte       // equal in all processes that talk to each other
+	Secret  keyfile.Secret // authenticates every connection, and may encrypt those over TCP
+	Name    string         // this side's name in errors and logs
+	TLS     *tls.Config    // if set, TCP connections must use it, in both directions
+	OnlyTCP bool           // calls and one-sided access use TCP also within a host
+	RMA     rma.Options    // the channel closes RMA.Rails
 	// Served, if set, is called for each connection that accesses this channel's regions. It returns the counters for that peer's traffic,
 	// or nil.
 	Served func(from Address) *rma.Counters
 
 	// The remaining fields are for owners that define their own kinds of streams.
 
+	// Keys, if set, replaces Secret. It returns the present keys: this side proves the first, and accepts all.
+	Keys    func() [][]byte
 	Session [16]byte // Address.Session (default: random)
 	// BySession refuses diallers that do not know the session. Several such channels of an endpoint may have one ID.
 	BySession bool
@@ -64,11 +67,11 @@ func (e *Endpoint) OpenChannel(cfg ChannelConfig) (*Channel, error) {
 	if len(cfg.Info) > maxInfo {
 		return nil, fmt.Errorf("a description of %d bytes: the limit is %d", len(cfg.Info), maxInfo)
 	}
-	cfg.TLS, cfg.RMA.Log = channelTLS(cfg.TLS, cfg.ID), cmp.Or(cfg.RMA.Log, e.log)
+	cfg.RMA.Log = cmp.Or(cfg.RMA.Log, e.log)
 	addr := e.addr
 	addr.Session, addr.Name, addr.OnlyTCP = cmp.Or(cfg.Session, random()), cfg.Name, cfg.OnlyTCP
 	c := &Channel{
-		credentials: newCredentials(cfg.ID, cfg.Key, addr, cfg.Info),
+		credentials: newCredentials(cfg.ID, addr, cfg.Info),
 		e:           e, cfg: cfg, tasks: newTasks(), regions: region.NewTable(), peers: map[*Peer]struct{}{}, initiators: map[*Stream]struct{}{},
 	}
 	c.calls, c.rma = newServer(c.tasks), rma.NewServer(c.regions, cfg.RMA)
@@ -129,32 +132,31 @@ var errChannelClosed = closedError("the connection to the peer was closed by thi
 // OpenStream runs the handshake on a connection from Dial, with the given session of a channel that has this channel's ID. It gives up when
 // ctx ends, and closes the connection if it fails.
 func (c *Channel) OpenStream(ctx context.Context, conn net.Conn, kind Kind, session [16]byte) (*Stream, error) {
-	host, _, _ := net.SplitHostPort(conn.RemoteAddr().String())
-	return c.openStream(ctx, conn, kind, session, host)
+	return c.cfg.openOnce(ctx, c.opening(kind, session, hostOf(conn)), conn)
 }
 
-func (c *Channel) openStream(ctx context.Context, conn net.Conn, kind Kind, want [16]byte, serverName string) (*Stream, error) {
-	if _, tcp := conn.(*net.TCPConn); tcp && c.cfg.TLS != nil {
-		secure, err := dialTLS(ctx, conn, c.cfg.TLS, serverName)
+func (c *Channel) opening(kind Kind, want [16]byte, serverName string) opening {
+	return opening{life: c.tasks.ctx, own: &c.credentials, kind: kind, want: want, serverName: serverName}
+}
+
+// dialStream opens a stream on a connection from dial.
+func (c *Channel) dialStream(ctx context.Context, o opening, dial func() (net.Conn, error)) (*Stream, error) {
+	return c.cfg.withEachKey(func(key []byte) (*Stream, error) {
+		conn, err := dial()
 		if err != nil {
-			_ = conn.Close()
 			return nil, err
 		}
-		conn = secure
-	}
-	s := newStream(c.tasks.ctx, conn)
-	s.Kind = kind
-	if err := s.open(ctx, &c.credentials, want); err != nil {
-		return nil, err
-	}
-	return s, nil
+		return c.cfg.open(ctx, o, conn, key)
+	})
 }
 
 // admit returns a refusal if the channel does not accept a stream whose hello has named it.
-func (c *Channel) admit(s *Stream, session [16]byte, usedTLS *tls.Config) error {
+func (c *Channel) admit(s *Stream, session [16]byte, used protection) error {
 	_, unix := s.Conn.(*net.UnixConn)
 	switch builtIn := s.Kind == kindCalls || s.Kind == kindRMA; {
-	case !unix && usedTLS != c.cfg.TLS:
+	case !unix && c.cfg.encrypts() && !used.derived:
+		return refusal(Mismatch, "it accepts only encrypted connections; set SERRY_ENCRYPT=on in both processes")
+	case !unix && used != c.cfg.protection():
 		return refusal(Mismatch, "only one side is set to use TLS")
 	case builtIn && unix && c.cfg.OnlyTCP:
 		return refusal(Declined, "it is set to use only TCP")

@@ -19,7 +19,7 @@ import (
 
 func TestChannelsAreIndependent(t *testing.T) {
 	a, b := pair(t, ChannelConfig{})
-	second := ChannelConfig{ID: [16]byte{9}, Key: []byte("second")}
+	second := ChannelConfig{ID: [16]byte{9}, Keys: OneKey([]byte("second"))}
 	a2, b2 := channel(t, a.e, second), channel(t, b.e, second)
 	p, p2 := connect(t, a, b.addr.TCP[0]), a2.Peer(b.e.Address())
 	echoes(t, p2)
@@ -82,8 +82,8 @@ func TestConnectErrors(t *testing.T) {
 	defer web.Close()
 	fails(web.Listener.Addr().String(), ErrProtocol, "HTTP/1.1 400")
 	fails(fakeServer(t, func(net.Conn) {}), ErrProtocol, "closes the connection")
-	fails(channel(t, listen(t, Config{}), ChannelConfig{Key: []byte("other")}).addr.TCP[0], ErrSecret, "SERRY_SECRET")
-	fails(channel(t, listen(t, Config{}), ChannelConfig{Key: []byte{}}).addr.TCP[0], ErrSecret, "has no key")
+	fails(channel(t, listen(t, Config{}), ChannelConfig{Keys: OneKey([]byte("other"))}).addr.TCP[0], ErrSecret, "SERRY_SECRET")
+	fails(channel(t, listen(t, Config{}), ChannelConfig{Keys: OneKey([]byte{})}).addr.TCP[0], ErrSecret, "has no key")
 
 	_, err := a.Connect(within(t, 100*time.Millisecond), fakeServer(t, func(c net.Conn) { _, _ = io.Copy(io.Discard, c) }))
 	require.ErrorIs(t, err, context.DeadlineExceeded)

@@ -6,9 +6,9 @@ import (
 	"crypto/hmac"
 	"crypto/rand"
 	"crypto/sha256"
-	"crypto/tls"
 	"errors"
 	"net"
+	"slices"
 	"time"
 
 	"github.com/serry-project/serry/internal/base/codec"
@@ -57,31 +57,32 @@ func (h *hello) decode(b []byte) error {
 	return nil
 }
 
-// credentials holds the identity and the key that one side presents in its handshakes.
+// credentials holds the identity that one side presents in its handshakes.
 type credentials struct {
 	id    [16]byte
-	key   []byte
 	addr  Address
 	claim []byte
 }
 
-func newCredentials(id [16]byte, key []byte, addr Address, info []byte) credentials {
+func newCredentials(id [16]byte, addr Address, info []byte) credentials {
 	var claim codec.Encoder
 	claim.Bytes(addr.Encode())
 	claim.Bytes(info)
-	return credentials{id: id, key: key, addr: addr, claim: claim}
+	return credentials{id: id, addr: addr, claim: claim}
 }
 
 // handshake is one side's state until both have proved the key.
 type handshake struct {
 	*Stream
 	own         *credentials
+	keys        [][]byte // those that the other side may prove; once it has, only that one
 	mine, other hello
 	hellos      []byte // the dialler's, then the acceptor's
 }
 
 func (h *handshake) sendHello(want [16]byte) error {
-	h.mine = hello{kind: h.Kind, channel: h.own.id, session: h.own.addr.Session, want: want, keyed: len(h.own.key) > 0, name: h.own.addr.Name}
+	keyed := len(h.keys) == 0 || len(h.keys[0]) > 0
+	h.mine = hello{kind: h.Kind, channel: h.own.id, session: h.own.addr.Session, want: want, keyed: keyed, name: h.own.addr.Name}
 	_, _ = rand.Read(h.mine.challenge[:])
 	b := h.mine.encode()
 	h.hellos = append(h.hellos, b...)
@@ -100,8 +101,8 @@ func (h *handshake) receiveHello() error {
 	return nil
 }
 
-func (h *handshake) mac(role string, claim []byte) []byte {
-	m := hmac.New(sha256.New, h.own.key)
+func (h *handshake) mac(key []byte, role string, claim []byte) []byte {
+	m := hmac.New(sha256.New, key)
 	m.Write([]byte(role))
 	m.Write(h.hellos)
 	m.Write(claim)
@@ -109,7 +110,7 @@ func (h *handshake) mac(role string, claim []byte) []byte {
 }
 
 func (h *handshake) sendProof(role string) error {
-	return h.Send(msgProof, append(h.mac(role, h.own.claim), h.own.claim...))
+	return h.Send(msgProof, append(h.mac(h.keys[0], role, h.own.claim), h.own.claim...))
 }
 
 func (h *handshake) receiveProof(role string) error {
@@ -117,9 +118,13 @@ func (h *handshake) receiveProof(role string) error {
 	if err != nil {
 		return err
 	}
-	if len(b) < sha256.Size || !hmac.Equal(b[:sha256.Size], h.mac(role, b[sha256.Size:])) {
+	proved := slices.IndexFunc(h.keys, func(key []byte) bool {
+		return len(b) >= sha256.Size && hmac.Equal(b[:sha256.Size], h.mac(key, role, b[sha256.Size:]))
+	})
+	if proved < 0 {
 		return h.Refuse(h.wrongKey())
 	}
+	h.keys = h.keys[proved : proved+1]
 	d := codec.Decoder{Rest: b[sha256.Size:]}
 	if h.Peer, err = ParseAddress(d.Bytes()); err != nil {
 		return h.Refuse(err)
@@ -131,8 +136,13 @@ func (h *handshake) receiveProof(role string) error {
 	return nil
 }
 
+const secretAdvice = "set the same SERRY_SECRET on all ranks and engines, or list it in their SERRY_SECRET_FILE"
+
 func (h *handshake) wrongKey() error {
-	const advice = "set the same SERRY_SECRET on all ranks and engines"
+	advice := secretAdvice
+	if _, unix := h.Conn.(*net.UnixConn); unix && h.Kind >= kindCalls { // over TCP, that difference has its own refusal
+		advice += ", and the same SERRY_ENCRYPT"
+	}
 	mine, other := cmp.Or(h.mine.name, h.Conn.LocalAddr().String()), cmp.Or(h.other.name, h.Conn.RemoteAddr().String())
 	if h.mine.keyed == h.other.keyed {
 		return refusal(WrongKey, "authentication failed: %s has another key than %s; %s", other, mine, advice)
@@ -143,22 +153,58 @@ func (h *handshake) wrongKey() error {
 	return refusal(WrongKey, "authentication failed: %s has no key, but %s has one; %s", other, mine, advice)
 }
 
-// open runs the dialler's side of the handshake. It gives up when ctx ends, and closes the connection if it fails.
-func (s *Stream) open(ctx context.Context, own *credentials, want [16]byte) error {
+// opening describes a stream that a dialler wants.
+type opening struct {
+	life       context.Context // see Stream.ctx
+	own        *credentials
+	kind       Kind
+	want       [16]byte // a session or an endpoint, or zero for any
+	serverName string   // the name or address that a certificate must have
+}
+
+func hostOf(conn net.Conn) string {
+	host, _, _ := net.SplitHostPort(conn.RemoteAddr().String())
+	return host
+}
+
+// openOnce is open for a caller that has only one connection, and so can try only the first key.
+func (cfg *ChannelConfig) openOnce(ctx context.Context, o opening, conn net.Conn) (*Stream, error) {
+	used := cfg.keyring().used
+	if len(used) == 0 {
+		_ = conn.Close()
+		return nil, errNoLongSecret
+	}
+	return cfg.open(ctx, o, conn, used[0])
+}
+
+// open runs the dialler's side of TLS, if the channel uses that, and of the handshake. It gives up when ctx ends, and closes the
+// connection if it fails.
+func (cfg *ChannelConfig) open(ctx context.Context, o opening, conn net.Conn, key []byte) (*Stream, error) {
+	if _, tcp := conn.(*net.TCPConn); tcp && cfg.UsesTLS() {
+		secure, err := cfg.dialTLS(ctx, conn, key, o.serverName)
+		if err != nil {
+			_ = conn.Close()
+			return nil, err
+		}
+		conn = secure
+	}
+	s := newStream(o.life, conn)
+	s.Kind = o.kind
 	limit := HandshakeTime
 	if d, ok := ctx.Deadline(); ok {
 		limit = min(limit, time.Until(d))
 	}
 	s.Within(limit)
 	stop := context.AfterFunc(ctx, func() { expire(s.Conn) })
-	err := (&handshake{Stream: s, own: own}).dial(want)
+	err := (&handshake{Stream: s, own: o.own, keys: [][]byte{key}}).dial(o.want)
 	if !stop() && err == nil {
 		err = context.Cause(ctx)
 	}
 	if err != nil {
 		abort(s.Conn)
+		return nil, err
 	}
-	return err
+	return s, nil
 }
 
 func (h *handshake) dial(want [16]byte) error {
@@ -184,9 +230,9 @@ func (h *handshake) dial(want [16]byte) error {
 	return nil
 }
 
-// accept runs the acceptor's side. usedTLS is the configuration under which the connection was made, if any. greeted is called
+// accept runs the acceptor's side. used says how the connection is encrypted. greeted is called
 // once the hello has named a channel.
-func (s *Stream) accept(e *Endpoint, usedTLS *tls.Config, greeted func()) (*Channel, error) {
+func (s *Stream) accept(e *Endpoint, used protection, greeted func()) (*Channel, error) {
 	h := &handshake{Stream: s}
 	if err := h.receiveHello(); final(err) {
 		return nil, s.Refuse(err) // the refusal's header tells the dialler our version
@@ -203,7 +249,8 @@ func (s *Stream) accept(e *Endpoint, usedTLS *tls.Config, greeted func()) (*Chan
 	}
 	greeted()
 	s.ctx, s.Kind, s.ID, h.own = c.tasks.ctx, h.other.kind, h.other.challenge, &c.credentials
-	if err := c.admit(s, h.other.session, usedTLS); err != nil {
+	h.keys = c.cfg.keyring().accepted
+	if err := c.admit(s, h.other.session, used); err != nil {
 		return nil, s.Refuse(err)
 	}
 	if err := h.sendHello(h.other.session); err != nil {
@@ -216,13 +263,8 @@ func (s *Stream) accept(e *Endpoint, usedTLS *tls.Config, greeted func()) (*Chan
 	return c, h.sendProof("acceptor")
 }
 
-// OpenGuestStream is Channel.OpenStream for a process without an endpoint. Only ID, Key and Name of cfg are used.
+// OpenGuestStream is Channel.OpenStream for a process without an endpoint. Only the ID, the name, the keys and TLS of cfg are used.
 func OpenGuestStream(ctx context.Context, conn net.Conn, cfg ChannelConfig, kind Kind, session [16]byte) (*Stream, error) {
-	own := newCredentials(cfg.ID, cfg.Key, Address{Session: random(), Name: cfg.Name}, nil)
-	s := newStream(ctx, conn)
-	s.Kind = kind
-	if err := s.open(ctx, &own, session); err != nil {
-		return nil, err
-	}
-	return s, nil
+	own := newCredentials(cfg.ID, Address{Session: random(), Name: cfg.Name}, nil)
+	return cfg.openOnce(ctx, opening{life: ctx, own: &own, kind: kind, want: session, serverName: hostOf(conn)}, conn)
 }

@@ -67,8 +67,8 @@ func channel(t testing.TB, e *Endpoint, cfg ChannelConfig) *Channel {
 	if cfg.ID == [16]byte{} {
 		cfg.ID = testID
 	}
-	if cfg.Key == nil {
-		cfg.Key = []byte("key")
+	if cfg.Keys == nil && !cfg.Secret.IsSet() {
+		cfg.Keys = OneKey([]byte("key"))
 	}
 	c, err := e.OpenChannel(cfg)
 	require.NoError(t, err)

@@ -84,14 +84,12 @@ func (c *Channel) Connect(ctx context.Context, hostport string) (*Peer, error) {
 // pending handshakes, but a server that does so three times is taken to speak another protocol.
 func (c *Channel) connect(ctx context.Context, hostport, host string) (*Stream, error) {
 	for hangUps := 0; ; {
-		conn, err := Dial(ctx, "tcp", hostport)
-		if err == nil {
-			var s *Stream
-			if s, err = c.openStream(ctx, conn, kindCalls, [16]byte{}, host); err == nil {
-				return s, nil
-			}
-		}
+		s, err := c.dialStream(ctx, c.opening(kindCalls, [16]byte{}, host), func() (net.Conn, error) {
+			return Dial(ctx, "tcp", hostport)
+		})
 		switch {
+		case err == nil:
+			return s, nil
 		case ctx.Err() != nil, errors.Is(err, os.ErrDeadlineExceeded), errors.Is(err, context.DeadlineExceeded):
 		case err != errHungUp && !hungUp(err):
 			return nil, err

@@ -46,7 +46,7 @@ func childChannel() (*Channel, error) {
 	if err != nil {
 		return nil, err
 	}
-	c, err := e.OpenChannel(ChannelConfig{ID: testID, Key: []byte("key")})
+	c, err := e.OpenChannel(ChannelConfig{ID: testID, Keys: OneKey([]byte("key"))})
 	if err == nil {
 		c.Handle(methodEcho, echo)
 	}

@@ -68,15 +68,14 @@ func (r *router) address() Address {
 
 // open dials one path once, and runs the handshake.
 func (r *router) open(ctx context.Context, p *path, kind Kind) (*Stream, error) {
-	dctx, cancel := context.WithTimeout(ctx, dialTimeout)
-	conn, err := dialFrom(dctx, p.network, p.address, p.source)
-	cancel()
-	if err != nil {
-		return nil, err
-	}
 	a := r.address()
 	host, _, _ := net.SplitHostPort(p.address)
-	s, err := r.c.openStream(ctx, conn, kind, cmp.Or(a.Session, a.Nonce), cmp.Or(r.serverName, host))
+	o := r.c.opening(kind, cmp.Or(a.Session, a.Nonce), cmp.Or(r.serverName, host))
+	s, err := r.c.dialStream(ctx, o, func() (net.Conn, error) {
+		ctx, cancel := context.WithTimeout(ctx, dialTimeout)
+		defer cancel()
+		return dialFrom(ctx, p.network, p.address, p.source)
+	})
 	if err != nil {
 		return nil, err
 	}

@@ -1,7 +1,9 @@
 package peernet
 
 import (
+	"cmp"
 	"context"
+	"crypto/rand"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -13,57 +15,99 @@ import (
 // alpn is the application protocol by which a TLS client names its channel, so that the listener can choose the certificate.
 func alpn(id [16]byte) string { return fmt.Sprintf("serry/%x", id) }
 
-// channelTLS returns a channel's own copy of a configuration.
-func channelTLS(cfg *tls.Config, id [16]byte) *tls.Config {
-	if cfg == nil {
-		return nil
-	}
-	cfg = cfg.Clone()
-	cfg.NextProtos, cfg.SessionTicketsDisabled = []string{alpn(id)}, true
-	return cfg
+// protection says how a TCP connection is encrypted. The zero value is plain text.
+type protection struct {
+	given   *tls.Config // ChannelConfig.TLS
+	derived bool        // the keys come from the secret
 }
 
-// acceptTLS runs the server's side of the TLS handshake. It also returns the configuration of the channel that the client has named.
-func (e *Endpoint) acceptTLS(c net.Conn) (_ net.Conn, used *tls.Config, _ error) {
+func (cfg *ChannelConfig) protection() protection { return protection{cfg.TLS, cfg.encrypts()} }
+
+// givenTLS returns a copy of cfg.TLS for one connection.
+func (cfg *ChannelConfig) givenTLS() *tls.Config {
+	own := cfg.TLS.Clone()
+	own.NextProtos, own.SessionTicketsDisabled = []string{alpn(cfg.ID)}, true
+	return own
+}
+
+// acceptTLS runs the server's side of the TLS handshake, for the channel that the client has named.
+func (e *Endpoint) acceptTLS(c net.Conn) (_ net.Conn, used protection, _ error) {
 	_ = c.SetDeadline(time.Now().Add(HandshakeTime))
+	otherKey := false
 	t := tls.Server(c, &tls.Config{GetConfigForClient: func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-		used = e.findTLS(hello.SupportedProtos)
-		if used == nil {
+		named := e.findTLS(hello.SupportedProtos)
+		if len(named) == 0 {
 			return nil, errors.New("TLS is not enabled here")
 		}
-		if used.GetConfigForClient != nil {
-			if chosen, err := used.GetConfigForClient(hello); chosen != nil || err != nil {
+		for _, cfg := range named {
+			if key := cfg.keyNamed(hello.ServerName); key != nil {
+				used = cfg.protection()
+				return derivedTLS(cfg.ID, key)
+			}
+		}
+		cfg := named[0]
+		used, otherKey = cfg.protection(), cfg.encrypts()
+		if otherKey { // from a random key, the dialler learns only that the secrets differ
+			return derivedTLS(cfg.ID, []byte(rand.Text()))
+		}
+		if cfg.TLS.GetConfigForClient != nil {
+			if chosen, err := cfg.TLS.GetConfigForClient(hello); chosen != nil || err != nil {
 				return chosen, err
 			}
 		}
-		return used, nil
+		return cfg.givenTLS(), nil
 	}})
-	if err := t.Handshake(); err != nil {
-		return nil, nil, explainTLS(c, err)
+	err := t.Handshake()
+	switch {
+	case err == nil:
+		return t, used, nil
+	case otherKey:
+		err = errOtherKey
 	}
-	return t, used, nil
+	return nil, used, explainTLS(c, err)
 }
 
-func (e *Endpoint) findTLS(protocols []string) *tls.Config {
+// findTLS returns the channels with TLS that a client has named.
+func (e *Endpoint) findTLS(protocols []string) (named []*ChannelConfig) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	for _, c := range e.channels {
-		if c.cfg.TLS != nil && slices.Contains(protocols, c.cfg.TLS.NextProtos[0]) {
-			return c.cfg.TLS
+		if c.cfg.UsesTLS() && slices.Contains(protocols, alpn(c.cfg.ID)) {
+			named = append(named, &c.cfg)
 		}
 	}
-	return nil
+	return named
 }
 
-// dialTLS runs the client's handshake. serverName is checked against the certificate unless cfg names another.
-func dialTLS(ctx context.Context, c net.Conn, cfg *tls.Config, serverName string) (net.Conn, error) {
-	if cfg.ServerName == "" {
-		cfg = cfg.Clone()
-		cfg.ServerName = serverName
+// clientTLS returns the dialler's configuration. serverName is checked against a certificate, unless cfg.TLS names another.
+func (cfg *ChannelConfig) clientTLS(key []byte, serverName string) (*tls.Config, error) {
+	if cfg.encrypts() {
+		return derivedTLS(cfg.ID, key)
+	}
+	own := cfg.givenTLS()
+	own.ServerName = cmp.Or(own.ServerName, serverName)
+	if verify := own.VerifyConnection; verify != nil {
+		own.VerifyConnection = func(state tls.ConnectionState) error {
+			state.ServerName = own.ServerName // TLS leaves an IP address out
+			return verify(state)
+		}
+	}
+	return own, nil
+}
+
+// dialTLS runs the client's handshake.
+func (cfg *ChannelConfig) dialTLS(ctx context.Context, c net.Conn, key []byte, serverName string) (net.Conn, error) {
+	own, err := cfg.clientTLS(key, serverName)
+	if err != nil {
+		return nil, err
 	}
 	_ = c.SetDeadline(time.Now().Add(HandshakeTime))
-	t := tls.Client(c, cfg)
+	t := tls.Client(c, own)
 	if err := t.HandshakeContext(ctx); err != nil {
+		if cfg.encrypts() && tlsAlert(err) {
+			return nil, refusal(Mismatch, "%s does not encrypt its connections, and SERRY_ENCRYPT is on here; "+
+				"set SERRY_ENCRYPT=on in both processes, with serry 0.5.0 or later", c.RemoteAddr())
+		}
 		return nil, explainTLS(c, err)
 	}
 	return t, nil
@@ -73,6 +117,9 @@ func dialTLS(ctx context.Context, c net.Conn, cfg *tls.Config, serverName string
 func explainTLS(c net.Conn, err error) error {
 	if r, ok := errors.AsType[tls.RecordHeaderError](err); ok {
 		return refusal(Foreign, "%s is not a serry process: it sent %q", c.RemoteAddr(), r.RecordHeader[:])
+	}
+	if errors.Is(err, errOtherKey) {
+		return refusal(WrongKey, "authentication failed: %s has another secret, or uses certificates; %s", c.RemoteAddr(), secretAdvice)
 	}
 	if hungUp(err) {
 		return errHungUp

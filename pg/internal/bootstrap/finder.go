@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/fault"
-	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/cluster/joinreport"
 	"github.com/serry-project/serry/internal/cluster/scheduler"
 	"github.com/serry-project/serry/pg/internal/errs"
@@ -126,7 +125,7 @@ func (f *Finder) Find(ctx context.Context, over []byte) (*Target, error) {
 	if err := checkFileLimit(id.Size); err != nil {
 		return nil, err
 	}
-	if secret, _ := knob.Secret.Get(); secret != "" && f.cfg.Witness == "" && id.Terms.Witness != "" {
+	if id.secret.IsSet() && f.cfg.Witness == "" && id.Terms.Witness != "" {
 		// Do not adopt the witness's URL from the store. It can name a password file, and nothing has authenticated the stored identity
 		// yet.
 		return nil, &Mismatch{"the world has a witness, and SERRY_WITNESS is not set here: with SERRY_SECRET, every rank must set it"}

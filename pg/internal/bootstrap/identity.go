@@ -8,7 +8,7 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/keyfile"
 )
 
 // Identity describes a world. The first founder stores it at the rendezvous, for all ranks. Its encoding, with sizes in bytes, is: format
@@ -16,12 +16,13 @@ import (
 type Identity struct {
 	Size, Capacity int
 	World          [16]byte
-	Key            [16]byte // authenticates links; see deriveKey
-	By             int      // the rank that proposed the world
+	By             int // the rank that proposed the world
 	Terms          Terms
 
 	seed [16]byte // random; anyone who can read the store or an invitation knows it
 	name string   // Config.Name
+
+	secret keyfile.Secret // that of this process; it is not encoded
 }
 
 const (
@@ -56,20 +57,29 @@ func (id *Identity) decode(b []byte) (rest []byte, err error) {
 	id.Size, id.Capacity, id.By = int(le.Uint32(b[1:])), int(le.Uint32(b[5:])), int(le.Uint32(b[41:]))
 	copy(id.World[:], b[9:])
 	copy(id.seed[:], b[25:])
-	id.deriveKey()
-	return rest, nil
+	id.secret, err = keyfile.OpenSecret("", nil)
+	return rest, err
 }
 
-// deriveKey sets the key with which the world's links are authenticated. With SERRY_SECRET, the key is an HMAC under that secret, so a
-// client of the store cannot compute it. Without a secret, the key is the seed.
-func (id *Identity) deriveKey() {
-	id.Key = id.seed
-	if secret, _ := knob.Secret.Get(); secret != "" {
+// Keys returns the present keys of the world's links: a process proves the first, and accepts all. Each is an HMAC
+// under a secret, so a client of the store cannot compute it. Without a secret, the key is the seed.
+func (id *Identity) Keys() (keys [][]byte) {
+	if !id.secret.IsSet() {
+		return [][]byte{id.seed[:]}
+	}
+	for _, secret := range id.secret.Get().Accepted {
 		h := hmac.New(sha256.New, []byte(secret))
 		fmt.Fprintf(h, "serry link key %x %x %d %d %q %q", id.World, id.seed, id.Size, id.Capacity, id.name, id.Terms.Witness)
-		copy(id.Key[:], h.Sum(nil))
+		keys = append(keys, h.Sum(nil)[:len(id.seed)])
 	}
+	return keys
 }
+
+// Key returns the first of Keys.
+func (id *Identity) Key() [16]byte { return [16]byte(id.Keys()[0]) }
+
+// WatchKey calls changed when Key may have changed, until stop has returned. changed must not block.
+func (id *Identity) WatchKey(changed func()) (stop func()) { return id.secret.Watch(changed) }
 
 // decodeStored decodes an identity that was read from the rendezvous. The world of another release is never replaced:
 // this process cannot ask its members whether they are still running.

@@ -99,7 +99,7 @@ func (id *Identity) ping(ctx context.Context, addr []byte) error {
 	if len(a.TCP) == 0 {
 		return fmt.Errorf("%s has no TCP address", a.Name)
 	}
-	answer, err := mesh.Ask(ctx, mesh.Question{World: id.World, Key: id.Key[:], Nonce: a.Nonce, TCP: a.TCP[0]})
+	answer, err := mesh.Ask(ctx, mesh.Question{World: id.World, Key: id.Keys()[0], Nonce: a.Nonce, TCP: a.TCP[0]})
 	if err == nil && probe.HasEnded(answer, a.Nonce) {
 		err = errs.ErrNotMember
 	}

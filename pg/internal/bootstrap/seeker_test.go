@@ -75,7 +75,7 @@ func TestPreviousWorldIsAlive(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	open := func(target *Target) *mesh.Mesh {
-		m, err := mesh.Open(ctx, mesh.Config{World: target.World, Key: target.Key[:], Arena: 1 << 20, Status: func() []byte { return nil }})
+		m, err := mesh.Open(ctx, mesh.Config{World: target.World, Key: target.Keys()[0], Arena: 1 << 20, Status: func() []byte { return nil }})
 		require.NoError(t, err)
 		t.Cleanup(func() { _ = m.Close() })
 		require.NoError(t, m.Start(idle{}))

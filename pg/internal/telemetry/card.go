@@ -15,17 +15,18 @@ import (
 
 // Card writes the part of a process's shared memory from which `serry status` reads the process's identity and view.
 type Card struct {
-	show       *probe.Show
-	mesh       *mesh.Mesh
-	world, key [16]byte
-	invite     string
-	waits      *waitLedger
-	work       *workLedger
+	show   *probe.Show
+	mesh   *mesh.Mesh
+	world  [16]byte
+	key    func() [16]byte
+	invite string
+	waits  *waitLedger
+	work   *workLedger
 }
 
 // NewCard begins to write a card in the shared memory of a mesh. waited counts the nanoseconds that callers
 // have waited. report is called whenever Report has news, and must not block.
-func NewCard(m *mesh.Mesh, world, key [16]byte, invite string, waited *atomic.Int64, report func()) Card {
+func NewCard(m *mesh.Mesh, world [16]byte, key func() [16]byte, invite string, waited *atomic.Int64, report func()) Card {
 	show := probe.NewShow(m.Shown(), m.Now())
 	waits := &waitLedger{origin: time.Duration(time.Now().UnixNano()) - m.Now()}
 	waits.publish = func(s *probe.Shares, until time.Duration) {
@@ -62,9 +63,12 @@ func (c *Card) Founding(size int) { c.show.Change(func(x *probe.Card) { x.Size =
 // particular rank.
 func (c *Card) Asking(rank int) {
 	if rank >= 0 {
-		c.show.Change(func(x *probe.Card) { x.World, x.Key, x.Slot = c.world, c.key, rank })
+		c.show.Change(func(x *probe.Card) { x.World, x.Key, x.Slot = c.world, c.key(), rank })
 	}
 }
+
+// Rekey shows the world's present key.
+func (c *Card) Rekey() { c.show.Change(func(x *probe.Card) { x.Key = c.key() }) }
 
 // Held shows that a caller has been waiting at a Boundary since the given time. Boundary 0 clears it.
 func (c *Card) Held(boundary uint64, since time.Duration) { c.show.Held(boundary, since) }
@@ -119,7 +123,7 @@ func (c *Card) View(self fault.ID, in *fault.Install) {
 	v := &in.View
 	c.show.Change(func(x *probe.Card) {
 		before := x.Members
-		x.World, x.Key, x.Invite, x.Slot, x.Inc = c.world, c.key, c.invite, self.Slot, self.Inc
+		x.World, x.Key, x.Invite, x.Slot, x.Inc = c.world, c.key(), c.invite, self.Slot, self.Inc
 		x.Epoch, x.Size, x.Capacity, x.Change = v.Epoch, v.Size, v.Capacity, in.Why
 		x.Members = make([]probe.Member, 0, len(v.Members))
 		for _, m := range v.Members {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
@@ -28,7 +29,7 @@ var quiet = slog.New(slog.DiscardHandler)
 func start(t *testing.T, m *master.Master) (o *owner.Owner, memory, ssd *owner.Segment) {
 	engine, err := transfer.Open(t.Context(), transfer.Config{Listen: []string{"127.0.0.1:0"}, Log: quiet})
 	require.NoError(t, err)
-	cfg := protocol.Channel("")
+	cfg := protocol.Channel(keyfile.Secret{}, nil)
 	cfg.BySession = true
 	channel, err := peernet.Of(engine.Endpoint()).OpenChannel(cfg)
 	require.NoError(t, err)

@@ -7,10 +7,11 @@ package protocol
 
 import (
 	"crypto/rand"
-	"crypto/sha256"
+	"crypto/tls"
 	"encoding/hex"
 	"fmt"
 
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
@@ -72,13 +73,10 @@ const (
 )
 
 // Channel returns the channel settings that all clients and masters share.
-func Channel(secret string) peernet.ChannelConfig {
-	cfg := peernet.ChannelConfig{ID: [16]byte([]byte("serry store     ")), Info: []byte{Version, byte(latestMinor)}}
-	if secret != "" {
-		sum := sha256.Sum256(append(cfg.ID[:], secret...))
-		cfg.Key = sum[:]
+func Channel(secret keyfile.Secret, certificates *tls.Config) peernet.ChannelConfig {
+	return peernet.ChannelConfig{
+		ID: [16]byte([]byte("serry store     ")), Info: []byte{Version, byte(latestMinor)}, Secret: secret, TLS: certificates,
 	}
-	return cfg
 }
 
 // CheckVersion returns an error unless the other side of a stream speaks this version.

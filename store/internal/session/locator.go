@@ -87,7 +87,7 @@ func (l *Locator) Cluster() string {
 
 // Listen returns the addresses on which a client should listen. If the first address has no host, it gets the local address at which the
 // master's other clients can reach this one. Listen waits for the master until the deadline.
-func (l *Locator) Listen(ctx context.Context, deadline time.Time, listen []string, secret string) ([]string, error) {
+func (l *Locator) Listen(ctx context.Context, deadline time.Time, listen []string, channel peernet.ChannelConfig) ([]string, error) {
 	switch {
 	case len(listen) == 0 && knob.SocketIfname.Value() != "":
 		return nil, nil
@@ -100,7 +100,7 @@ func (l *Locator) Listen(ctx context.Context, deadline time.Time, listen []strin
 	defer cancel()
 	var problem error
 	for {
-		host, err := l.localHost(ctx, secret)
+		host, err := l.localHost(ctx, channel)
 		if err == nil {
 			return append([]string{net.JoinHostPort(host, listen[0][1:])}, listen[1:]...), nil
 		}
@@ -113,7 +113,7 @@ func (l *Locator) Listen(ctx context.Context, deadline time.Time, listen []strin
 	}
 }
 
-func (l *Locator) localHost(ctx context.Context, secret string) (string, error) {
+func (l *Locator) localHost(ctx context.Context, channel peernet.ChannelConfig) (string, error) {
 	address, err := l.find(ctx)
 	if err != nil {
 		return "", err
@@ -128,7 +128,7 @@ func (l *Locator) localHost(ctx context.Context, secret string) (string, error) 
 		return "", err
 	}
 	defer conn.Close()
-	if s, err := peernet.OpenGuestStream(ctx, conn, protocol.Channel(secret), protocol.StreamCalls, [16]byte{}); err == nil && len(s.Peer.TCP) > 0 {
+	if s, err := peernet.OpenGuestStream(ctx, conn, channel, protocol.StreamCalls, [16]byte{}); err == nil && len(s.Peer.TCP) > 0 {
 		if public, err := localaddr.To(s.Peer.TCP[0]); err == nil {
 			local = public
 		}

@@ -56,7 +56,7 @@ class MooncakeStoreService:
             codes.failed(f"cannot listen on {host}, port {port}: {err.strerror}")
             return False
         self.port = self._server.port
-        if variables.text("SERRY_SECRET"):
+        if variables.text("SERRY_SECRET") or variables.text("SERRY_SECRET_FILE"):
             text = "mooncake.store: SERRY_SECRET does not cover the REST port: whoever reaches %s:%d can read every value"
             codes.log.warning(text, host, self.port)
         return True

@@ -9,7 +9,9 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/observe/adminguard"
+	"github.com/serry-project/serry/internal/observe/certmetric"
 	"github.com/serry-project/serry/internal/proxy/kvevents"
 	"github.com/serry-project/serry/store/master"
 )
@@ -24,23 +26,27 @@ const callTimeout = 5 * time.Minute
 type Server struct {
 	Events *kvevents.Counters // the counters of the master's KV events, or nil; set it before the first request
 
-	master *master.Master
-	guard  adminguard.Guard
-	mux    *http.ServeMux
-	drains *drains
+	master      *master.Master
+	loopback    bool
+	token       func() string
+	certificate *keyfile.TLS // nil without TLS
+	mux         *http.ServeMux
+	drains      *drains
 }
 
 // New returns the handler for a server that listens at bound. Requests that change anything need the token. If the token is empty, they are
 // allowed only if bound is a loopback address.
-func New(m *master.Master, bound net.Addr, token string) *Server {
+func New(m *master.Master, bound net.Addr, token func() string, certificate *keyfile.TLS) *Server {
 	tcp, ok := bound.(*net.TCPAddr)
-	guard := adminguard.Guard{Loopback: ok && tcp.IP.IsLoopback(), Token: token}
-	s := &Server{master: m, guard: guard, mux: http.NewServeMux(), drains: newDrains(m)}
+	s := &Server{
+		master: m, loopback: ok && tcp.IP.IsLoopback(), token: token, certificate: certificate,
+		mux: http.NewServeMux(), drains: newDrains(m),
+	}
 	files, _ := fs.Sub(static, "static")
 	for _, path := range []string{"/{$}", "/page.js", "/page.css"} {
 		s.mux.Handle("GET "+path, http.FileServerFS(files))
 	}
-	s.mux.Handle("GET /metrics", metricsHandler(poolCollector{m.Status}, eventCollector{s}))
+	s.mux.Handle("GET /metrics", metricsHandler(poolCollector{m.Status}, eventCollector{s}, certmetric.Of(certificate)))
 	for pattern, route := range map[string]func(http.ResponseWriter, *http.Request) error{
 		"GET /api/v1/status":           s.status,
 		"GET /api/v1/objects":          s.objects,
@@ -95,9 +101,10 @@ func (s *Server) Close() { s.drains.close() }
 
 // check authorizes a request: any client may read, and only an administrator may change the pool.
 func (s *Server) check(r *http.Request) error {
-	refusal := s.guard.Public(r)
+	guard := adminguard.Guard{Loopback: s.loopback, Token: s.token()}
+	refusal := guard.Public(r)
 	if refusal == nil && r.Method != http.MethodGet && r.Method != http.MethodHead {
-		refusal = s.guard.Admin(r)
+		refusal = guard.Admin(r)
 	}
 	if refusal != nil {
 		return &apiError{refusal.Status, codeIllegalClient, refusal.Text}

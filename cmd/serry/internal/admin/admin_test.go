@@ -37,7 +37,7 @@ func newPool(t *testing.T) *pool {
 	m, err := master.Start(t.Context(), master.Config{Log: quiet, Dir: t.TempDir(), ClientTTL: time.Minute})
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = m.Close() })
-	p := &pool{t, m, New(m, loopback, "")}
+	p := &pool{t, m, New(m, loopback, fixed(""), nil)}
 	t.Cleanup(p.server.Close)
 	return p
 }
@@ -182,7 +182,7 @@ func TestDrainJobs(t *testing.T) {
 	p.expect("GET /api/v1/drain_jobs/query"+job, 200, `"succeeded_units":3`)
 	p.await("GET /api/v1/segments/status?segment=one", "DRAINED")
 	p.expect("POST /api/v1/drain_jobs/cancel"+job, 409)
-	withoutJobs := New(p.master, loopback, "")
+	withoutJobs := New(p.master, loopback, fixed(""), nil)
 	defer withoutJobs.Close()
 	require.Contains(t, call(withoutJobs, "GET /api/v1/segments/status?segment=one").Body.String(), "DRAINED")
 	require.NoError(t, first.Close())
@@ -283,7 +283,7 @@ func TestGuard(t *testing.T) {
 		{everywhere, "word", "DELETE /api/v1/tenant_quotas?tenant_id=a", nil, 401},
 		{everywhere, "word", change, []string{"Authorization", "bearer word"}, 200},
 	} {
-		w := call(New(p.master, c.bound, c.token), c.request, c.headers...)
+		w := call(New(p.master, c.bound, fixed(c.token), nil), c.request, c.headers...)
 		require.Equal(t, c.want, w.Code, "case %d: %s", i, w.Body)
 		require.NotContains(t, w.Body.String(), "word")
 	}
@@ -319,9 +319,9 @@ func TestMetrics(t *testing.T) {
 		"serry_store_objects": 2, "serry_store_gets_total": 3, "serry_store_put_bytes_total": 200, "serry_store_capacity_bytes": 16 << 20,
 		"master_key_count": 2, "segment_total_capacity_bytes": 16 << 20, "valid_get_nums_": 2, "total_get_nums_": 3, "serry_store_role": 1,
 	})
-	require.Subset(t, scrape(t, Owner(c)), map[string]float64{"serry_store_owner_connected": 1, "serry_store_owner_capacity_bytes": 16 << 20})
-	require.Equal(t, 200, call(Owner(c), "GET /healthz").Code)
-	require.Contains(t, call(Owner(c), "GET /metrics/transfer").Body.String(), "serry_transfer")
+	require.Subset(t, scrape(t, Owner(c, nil)), map[string]float64{"serry_store_owner_connected": 1, "serry_store_owner_capacity_bytes": 16 << 20})
+	require.Equal(t, 200, call(Owner(c, nil), "GET /healthz").Code)
+	require.Contains(t, call(Owner(c, nil), "GET /metrics/transfer").Body.String(), "serry_transfer")
 
 	standby := scrape(t, metricsHandler(poolCollector{func() info.Pool { return info.Pool{Role: "standby"} }}))
 	require.Contains(t, standby, "serry_store_role")
@@ -346,3 +346,5 @@ func TestStaleMasterIsNoLeader(t *testing.T) {
 	role, state := haState(&info.Pool{Role: "stale"})
 	require.Equal(t, []string{"stale", "stale"}, []string{role, state})
 }
+
+func fixed(token string) func() string { return func() string { return token } }

@@ -9,7 +9,10 @@ import (
 )
 
 func (s *Server) status(w http.ResponseWriter, _ *http.Request) error {
-	return writeJSON(w, s.master.Status())
+	return writeJSON(w, struct {
+		info.Pool
+		CertificateError string `json:"certificate_error,omitempty"`
+	}{s.master.Status(), s.certificate.Problem()})
 }
 
 // haState returns a master's role and state in Mooncake's terms.
@@ -34,7 +37,14 @@ func leaderAddress(pool *info.Pool) any {
 }
 
 func (s *Server) health(w http.ResponseWriter, _ *http.Request) error {
-	return writeJSON(w, healthOf(s.master.Status()))
+	body := healthOf(s.master.Status())
+	if problem := s.certificate.Problem(); problem != "" {
+		body["certificate_error"] = problem
+		if body["status"] == "ok" {
+			body["status"] = "degraded"
+		}
+	}
+	return writeJSON(w, body)
 }
 
 func healthOf(pool info.Pool) fields {

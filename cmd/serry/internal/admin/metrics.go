@@ -8,6 +8,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus/collectors"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
+	"github.com/serry-project/serry/internal/base/keyfile"
+	"github.com/serry-project/serry/internal/observe/certmetric"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 )
@@ -223,14 +225,17 @@ func (c ownerCollector) Collect(ch chan<- prometheus.Metric) {
 
 // Owner returns the HTTP handler of a process that contributes segments. It serves /metrics, the transfer engine's metrics at
 // /metrics/transfer, and /healthz.
-func Owner(client *store.Client) http.Handler {
+func Owner(client *store.Client, certificate *keyfile.TLS) http.Handler {
 	mux := http.NewServeMux()
-	mux.Handle("GET /metrics", metricsHandler(ownerCollector{client}))
+	mux.Handle("GET /metrics", metricsHandler(ownerCollector{client}, certmetric.Of(certificate)))
 	mux.Handle("GET /metrics/transfer", client.Engine().Metrics())
 	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) {
-		if client.Connected() {
+		switch problem := certificate.Problem(); {
+		case problem != "": // a restart would lose the objects, and would not help
+			_ = writeText(w, "degraded: "+problem+"\n")
+		case client.Connected():
 			_ = writeText(w, "ok\n")
-		} else {
+		default:
 			http.Error(w, "the master does not answer", http.StatusServiceUnavailable)
 		}
 	})

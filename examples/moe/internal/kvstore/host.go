@@ -9,12 +9,11 @@
 package kvstore
 
 import (
-	"cmp"
 	"context"
 	"crypto/rand"
 	"fmt"
 
-	"github.com/serry-project/serry/internal/base/knob"
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/store"
 )
 
@@ -34,11 +33,15 @@ type Host struct {
 
 // StartHost starts a store of the given size on the loopback interface. links is auto or tcp. The Host must be closed.
 func StartHost(ctx context.Context, bytes int64, links string) (*Host, error) {
-	secret, _ := knob.Secret.Get() // any text is valid
-	secret = cmp.Or(secret, rand.Text())
+	var secret string
+	var env []string
+	if !keyfile.InEnvironment() { // otherwise the workers inherit it
+		secret = rand.Text() + rand.Text() // long enough for SERRY_ENCRYPT
+		env = []string{"SERRY_SECRET=" + secret}
+	}
 	c, err := store.Open(ctx, store.Config{Memory: bytes, Links: links, Secret: secret})
 	if err != nil {
 		return nil, fmt.Errorf("starting the KV store: %w", err)
 	}
-	return &Host{c, []string{"SERRY_SECRET=" + secret}}, nil
+	return &Host{c, env}, nil
 }

@@ -91,7 +91,8 @@ function showCounters(pool) {
 function showState(pool, segments) {
   const troubled = segments.filter(s => s.state === "away" || s.state === "slow").length;
   const failing = segments.filter(s => s.error).length, r = pool.recovery;
-  if (pool.role === "standby") setText($("#state"), "Standby: another master leads this pool", "warn");
+  if (pool.certificate_error) setText($("#state"), `Renew its certificate: ${pool.certificate_error}`, "bad");
+  else if (pool.role === "standby") setText($("#state"), "Standby: another master leads this pool", "warn");
   else if (pool.role === "stale") setText($("#state"), "Refusing all calls: its state is an older copy; see the master's log", "warn");
   else if (pool.state_error) setText($("#state"), `Cannot write its state, so mounts and some removals fail: ${pool.state_error}`, "bad");
   else if (r) setText($("#state"), `Recovering: ${r.mounted} of ${counted(r.segments, "segment")} mounted, ${count(r.copies)} copies reported`, "warn");
