@@ -12,6 +12,7 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/internal/base/bytesize"
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/base/redact"
 	"github.com/serry-project/serry/internal/base/slots"
@@ -145,6 +146,9 @@ func checkEnv() []error {
 	}
 	wrong := func(name, value, want string) {
 		bad = append(bad, &knob.Error{Name: name, Value: value, Allowed: want})
+	}
+	if err := keyfile.Check(); err != nil {
+		bad = append(bad, err)
 	}
 	if err := rendezvous.CheckEnv(knob.Getenv); err != nil {
 		bad = append(bad, err)

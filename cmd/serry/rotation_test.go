@@ -325,3 +325,45 @@ func TestAnExpiredCertificateIsShownAndFailsNoProbe(t *testing.T) {
 	require.Equal(t, 401, httpStatus(t, "POST", p.HTTP+"api/v1/remove_all", "first"))
 	require.Equal(t, 200, httpStatus(t, "POST", p.HTTP+"api/v1/remove_all", "second"))
 }
+
+func TestStatNamesAnOwnerWithAnExpiredCertificate(t *testing.T) {
+	long.Slow(t)
+	dir, root := t.TempDir(), issue(t, nil, loopbackIP, time.Hour)
+	good, owner, ca := filepath.Join(dir, "good"), filepath.Join(dir, "owner"), filepath.Join(dir, "ca")
+	swapFile(t, ca, root.pem)
+	swapFile(t, good, root.signed(t, loopbackIP, time.Hour))
+	swapFile(t, owner, root.signed(t, loopbackIP, time.Hour))
+	p := &testPool{t: t, flags: tlsArgs(good, ca)}
+	p.startMaster("--listen 127.0.0.1:0")
+	p.flags = tlsArgs(owner, ca)
+	_, ownerOut := p.serve("--memory 8MiB --name first")
+	stat := func() string {
+		var out bytes.Buffer
+		require.Zero(t, run(args("store stat --master", p.Address, tlsArgs(good, ca)), &out, &out), &out)
+		return out.String()
+	}
+	require.NotContains(t, stat(), "fail")
+	swapFile(t, owner, root.signed(t, loopbackIP, -time.Minute))
+	ownerOut.await(t, "renew it in place", 1)
+	require.Regexp(t, "new connections to the owner first fail: .*certificate has expired", stat())
+}
+
+func TestAnUnusableSecretIsReportedAtOnce(t *testing.T) {
+	fifo := filepath.Join(t.TempDir(), "fifo")
+	require.NoError(t, syscall.Mkfifo(fifo, 0o600))
+	for _, c := range []struct{ command, file, encrypt, want string }{
+		{"env", "sesame", "off", "no such file"},
+		{"env", "", "on", "32 characters"},
+		{"run -n 2 -- true", "sesame", "off", "no such file"},
+		{"run -n 2 -- true", fifo, "off", "is a pipe"},
+		{"master --listen :0 --http off", "/sesame", "off", "no such file"},
+		{"store ls", "", "on", "32 characters"},
+	} {
+		t.Setenv("SERRY_SECRET_FILE", c.file)
+		t.Setenv("SERRY_ENCRYPT", c.encrypt)
+		var out bytes.Buffer
+		require.NotZero(t, run(args(c.command), &out, &out), c)
+		require.Contains(t, out.String(), c.want, c)
+		require.NotContains(t, out.String(), "sesame", c)
+	}
+}

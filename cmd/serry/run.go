@@ -15,6 +15,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/base/slots"
 	"github.com/serry-project/serry/internal/cluster/launch"
@@ -259,6 +260,7 @@ func (f *runFlags) check() error {
 		}
 	}
 	bad = append(bad, knob.Check()...) // every rank would refuse these values
+	bad = append(bad, keyfile.CheckForRanks())
 	for _, d := range []*time.Duration{&f.Grace, &f.Backoff, &f.BackoffMax} {
 		if *d == 0 {
 			*d = 1 // 1 ns, because 0 selects the default in a Config

@@ -10,6 +10,7 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"text/tabwriter"
 	"time"
@@ -19,6 +20,7 @@ import (
 	"github.com/serry-project/serry/cmd/serry/internal/admin"
 	"github.com/serry-project/serry/internal/base/bytesize"
 	"github.com/serry-project/serry/internal/base/progress"
+	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/store"
 	"github.com/serry-project/serry/store/info"
 )
@@ -88,10 +90,13 @@ func (c *storeFlags) statCommand() *cobra.Command {
 			out := cmd.OutOrStdout()
 			if len(args) == 0 {
 				pool, err := client.Status(ctx)
-				switch {
-				case err != nil:
+				if err != nil {
 					return err
-				case c.json:
+				}
+				if c.TLS != nil {
+					warnOfCertificates(ctx, cmd.ErrOrStderr(), client, &pool)
+				}
+				if c.json {
 					return printJSON(out, pool)
 				}
 				return printPool(out, &pool)
@@ -106,6 +111,27 @@ func (c *storeFlags) statCommand() *cobra.Command {
 			return printObject(out, &o)
 		}),
 	}, 1)
+}
+
+// warnOfCertificates names the owners that refuse a new connection. The master cannot know of an owner's expired
+// certificate, because their established connection goes on.
+func warnOfCertificates(ctx context.Context, out io.Writer, client *store.Client, pool *info.Pool) {
+	ctx, cancel := context.WithTimeout(ctx, peernet.HandshakeTime)
+	defer cancel()
+	problems, tried := make([]error, len(pool.Segments)), map[string]bool{"": true}
+	var all sync.WaitGroup
+	for i, s := range pool.Segments {
+		if !tried[s.Address] {
+			tried[s.Address] = true
+			all.Go(func() { _, problems[i] = client.Engine().Connect(ctx, s.Address) })
+		}
+	}
+	all.Wait()
+	for i, err := range problems {
+		if err != nil {
+			fmt.Fprintf(out, "serry: new connections to the owner %s fail: %v\n", pool.Segments[i].Name, err)
+		}
+	}
 }
 
 func printObject(out io.Writer, o *info.Object) error {

@@ -39,6 +39,7 @@ type outcome struct {
 	Error       string
 	Unavailable bool
 	Loads, Rows int64
+	Pause       time.Duration // the longest time between two successful steps since the previous line
 }
 
 func runWorker(args []string, out io.Writer) error {
@@ -61,17 +62,18 @@ func runWorker(args []string, out io.Writer) error {
 	}
 	var c counters
 	var printing sync.Mutex
+	var pauses pauseMeter
 	passes := make(chan Pass)
 	go func() {
 		for random := rand.New(rand.NewPCG(uint64(a.Rank), 103)); ; time.Sleep(20 * time.Millisecond) {
 			seed := random.Uint64()
 			passes <- func(step Step) {
 				var o outcome
-				if err := a.Sizes.forward(step, seed); err != nil {
+				if err := a.Sizes.forward(pauses.wrap(step), seed); err != nil {
 					o.Error, o.Unavailable = err.Error(), errors.Is(err, ErrUnavailable)
 					time.Sleep(200 * time.Millisecond)
 				}
-				o.Loads, o.Rows = c.loads.Load(), c.rows.Load()
+				o.Loads, o.Rows, o.Pause = c.loads.Load(), c.rows.Load(), pauses.take()
 				printing.Lock()
 				defer printing.Unlock()
 				_ = json.NewEncoder(out).Encode(o)
@@ -83,7 +85,7 @@ func runWorker(args []string, out io.Writer) error {
 
 // fleet is a worker process for each rank, on hosts that are network namespaces.
 type fleet struct {
-	*testing.T
+	testing.TB
 	args  workerArgs
 	hosts []*harness.Host
 	ranks map[int]*harness.Proc
@@ -148,17 +150,22 @@ func (f *fleet) check(mayBeUnavailable bool) (passes int, loads int64) {
 	return passes, loads
 }
 
-// throughLosses kills two ranks, replaces them, drains one, and loses a host. No other process ends or restarts.
-func throughLosses(t *testing.T, size int, s sizes, heartbeatLimit time.Duration) {
-	f := &fleet{T: t, hosts: harness.Hosts(t, hosts), ranks: map[int]*harness.Proc{}, began: time.Now()}
+// startFleet returns when all ranks serve. Those that start later are replacements.
+func startFleet(t testing.TB, size int, s sizes, heartbeatLimit time.Duration) (f *fleet, everybody []int) {
+	f = &fleet{TB: t, hosts: harness.Hosts(t, hosts), ranks: map[int]*harness.Proc{}, began: time.Now()}
 	f.args = workerArgs{Sizes: s, Size: size, Dir: t.TempDir(), HeartbeatLimit: heartbeatLimit}
-	everybody := make([]int, size)
-	for rank := range everybody {
-		everybody[rank] = rank
+	for rank := range size {
+		everybody = append(everybody, rank)
 	}
 	f.start(everybody...)
 	f.args.Rejoin = true
 	f.untilServing("the start")
+	return f, everybody
+}
+
+// throughLosses kills two ranks, replaces them, drains one, and loses a host. No other process ends or restarts.
+func throughLosses(t *testing.T, size int, s sizes, heartbeatLimit time.Duration) {
+	f, everybody := startFleet(t, size, s, heartbeatLimit)
 	_, before := f.check(false)
 
 	f.end(syscall.SIGKILL, 0, size-2)

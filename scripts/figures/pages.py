@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from .benchmark import Table
-from .reliability import HOST_CUT_OFF, NEXT_STEP
+from .reliability import HOST_CUT_OFF, NEXT_STEP, WITH_REPAIR
 
 ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "docs/results"
@@ -47,6 +47,8 @@ def headlines() -> str:
     stream, get = row("vllm-store", "4,000 tokens"), row("store", "get 64 x 2 MiB")
     reliability, benchmarks = "docs/design/reliability.md", "docs/design/benchmarks.md"
     killed = f"[From `kill -9` of a rank to the survivors' next step]({reliability}#recovery-time), 4 ranks"
+    repaired = f"[The whole pause with repair]({reliability}#recovery-time): 58 layers of 256 tiny experts, 32 ranks on 2 cores, median"
+    repair, calm = row("repair", WITH_REPAIR), row("repair", "without a fault")
     cut_off = f"[From the loss of a host's network to the others' next operation]({reliability}#fault-injection)"
     stepping = "[Dispatch and combine](docs/reference/ep.md#speed), 128 tokens in f32, 2 ranks, shared memory"
     paused = "[The pause of a stream whose instance is killed](docs/guides/vllm-store.md), 4,000 tokens"
@@ -56,6 +58,7 @@ def headlines() -> str:
     table = [
         ["case", "result", "for comparison"],
         [f"{killed}, median", kill["p50"], f"the slowest took {kill['max']}"],
+        [repaired, repair["p50"], f"without a fault, steps are up to {calm['p50']} apart"],
         [cut_off, host["longest time"], "1 s of that is the heartbeat limit"],
         *([label, cells["serry"], f"{cells['serry/MPI']} times MPI's time"] for label, cells in beside_mpi),
         beside_gloo(f"[all_reduce from torch]({benchmarks}#beside-gloo), 256 KiB, 2 ranks, shared memory", "shared memory"),

@@ -8,6 +8,7 @@ CHAOS = "build/serry chaos --faultpoint build/serry-faultpoint --json -"
 SIMULATIONS = "--schedules 50000", "--faults 12 --schedules 50000", "--ranks 64 --schedules 200"
 HOST_CUT_OFF = "one of 3 hosts is cut off, until the others' next operation"
 NEXT_STEP = "the last survivor's next step"
+WITH_REPAIR = "with a kill and its repair"
 
 # For each row of the table, the measurement of serry chaos that it shows.
 RECOVERIES = {
@@ -60,6 +61,13 @@ def failover(runs: list[Any]) -> Table:
         row = one(runs[0]["rows"], name=name)
         table.append([label, *(duration(row[f"{key}_ns"]) for key in table[0][1:])])
     return table
+
+
+@benchmark("go test -timeout 1h -run '^$' -bench Pause -benchtime 9x ./ep/moe")
+def repair(runs: list[Any]) -> Table:
+    cases = {WITH_REPAIR: "kill", "without a fault": "calm"}
+    rows = [[label, *(duration(runs[0][f"{name}-{key}-ns"]) for key in ("p50", "max"))] for label, name in cases.items()]
+    return [["the longest time between two steps", "p50", "max"], *rows]
 
 
 @benchmark(f"{PYTHON} bindings/python/bench/gloo_under_a_kill.py")

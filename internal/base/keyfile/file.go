@@ -115,7 +115,7 @@ func (f *File[T]) report(err error) {
 	case isWarning(err):
 		f.log.Warn(err.Error())
 	default:
-		f.log.Warn("keeping the earlier contents of a file, apart from keys that it revokes", "error", err)
+		f.log.Warn("keeping the earlier contents of a file", "error", err)
 	}
 	f.reported = err.Error()
 }
@@ -156,10 +156,15 @@ func source(path string) func() (string, error) {
 		whole = path
 	}
 	read := func() (string, error) { return Read(whole) }
-	if info, err := os.Stat(whole); err == nil && info.Mode().Type() == os.ModeNamedPipe {
+	if isPipe(whole) {
 		return sync.OnceValues(read)
 	}
 	return read
+}
+
+func isPipe(path string) bool {
+	info, err := os.Stat(path)
+	return err == nil && info.Mode().Type() == os.ModeNamedPipe
 }
 
 // Read returns the contents of a regular file or a pipe, of at most 1 MiB.

@@ -27,6 +27,9 @@ func APIKeys(path string, log *slog.Logger) (*File[Keys], error) {
 		}
 		keys, err := parseKeys(text)
 		if err != nil {
+			if earlier.All != nil {
+				err = fmt.Errorf("%w; clients' keys that it has commented out are revoked all the same", err)
+			}
 			return earlier.withoutCommented(text), fmt.Errorf("%s: %w", path, err)
 		}
 		return keys, nil

@@ -54,11 +54,28 @@ func OpenEncrypting(given string, hasTLS bool, log *slog.Logger) (Secret, error)
 		return s, err
 	}
 	s.Encrypts = true
-	if !s.IsSet() || slices.ContainsFunc(s.all().Accepted, isShort) {
-		return s, fmt.Errorf("SERRY_ENCRYPT=on needs a secret, and each secret needs %d characters or more: "+
-			"put the output of `openssl rand -hex 32` into SERRY_SECRET or SERRY_SECRET_FILE", minEncrypting)
+	if !s.IsSet() || isShort(s.all().Used[0]) {
+		return s, errShort
 	}
 	return s, nil
+}
+
+var errShort = fmt.Errorf("SERRY_ENCRYPT=on needs a secret of %d characters or more: put the output of "+
+	"`openssl rand -hex 32` into SERRY_SECRET, or into the first line of SERRY_SECRET_FILE", minEncrypting)
+
+// Check returns the error with which a store or a transfer engine would fail to open its secret.
+func Check() error {
+	_, err := OpenEncrypting("", false, slog.New(slog.DiscardHandler))
+	return err
+}
+
+// CheckForRanks returns an error if the processes that this one starts could not all read the secret.
+func CheckForRanks() error {
+	if isPipe(knob.SecretFile.Value()) {
+		return errors.New("SERRY_SECRET_FILE is a pipe, which only one rank could read; give a file, or use SERRY_SECRET")
+	}
+	_, err := OpenSecret("", slog.New(slog.DiscardHandler))
+	return err
 }
 
 func isShort(secret string) bool { return len(secret) < minEncrypting }
@@ -79,17 +96,14 @@ func (s Secret) all() Secrets {
 	return Secrets{}
 }
 
-// Get returns the present secrets. If s.Encrypts, those are only the long ones, so there may be none.
+// Get returns the present secrets. If s.Encrypts, those are only the long ones.
 func (s Secret) Get() Secrets {
 	all := s.all()
 	if !s.Encrypts {
 		return all
 	}
-	long := slices.DeleteFunc(slices.Clone(all.Accepted), isShort)
-	if len(long) < len(all.Accepted) {
-		return Secrets{Used: long[:min(1, len(long))], Accepted: long}
-	}
-	return all
+	long := func(list []string) []string { return slices.DeleteFunc(slices.Clone(list), isShort) }
+	return Secrets{Used: long(all.Used), Accepted: long(all.Accepted)}
 }
 
 // Watch calls changed after each change of the secrets, until stop has returned. changed must not block.
@@ -121,6 +135,10 @@ func secretFile(path string, log *slog.Logger) (*File[Secrets], error) {
 			return earlier, err
 		}
 		secrets, err := parseSecrets(text)
+		wasLong := encrypts && len(earlier.Used) > 0 && !isShort(earlier.Used[0])
+		if err == nil && wasLong && isShort(secrets.Used[0]) {
+			err = errShort
+		}
 		if err != nil {
 			return earlier, fmt.Errorf("%s: %w", path, err)
 		}
@@ -129,8 +147,8 @@ func secretFile(path string, log *slog.Logger) (*File[Secrets], error) {
 		}
 		return secrets, err
 	})
-	if errors.Is(err, os.ErrNotExist) && !strings.HasPrefix(path, "/") { // the value may be the secret itself
-		err = errors.New("there is no such file; give the path of a file that has the secret")
+	if errors.Is(err, os.ErrNotExist) { // do not print the value, which may be the secret itself
+		err = errors.New("there is no such file; give the absolute path, without ~, of a file that has the secret")
 	}
 	if err != nil {
 		return nil, fmt.Errorf("SERRY_SECRET_FILE: %w", err)
@@ -184,7 +202,7 @@ func (s Secrets) doubt(encrypts bool) string {
 	case slices.ContainsFunc(s.Accepted, isComment):
 		return "a line that begins with # is a secret too; to revoke a secret, delete its line"
 	case encrypts && slices.ContainsFunc(s.Accepted, isShort):
-		return fmt.Sprintf("with SERRY_ENCRYPT=on, a secret of fewer than %d characters is refused", minEncrypting)
+		return fmt.Sprintf("with SERRY_ENCRYPT=on, a line of fewer than %d characters is not accepted as a secret", minEncrypting)
 	}
 	return ""
 }

@@ -146,20 +146,18 @@ func TestEncryptionNeedsLongSecrets(t *testing.T) {
 		require.NoError(t, err)
 		require.False(t, s.Encrypts)
 	}
-	useFile(t, long+"\nshort")
-	_, err := OpenEncrypting("", false, quiet)
-	require.ErrorContains(t, err, "32 characters")
+	useFile(t, "short\n"+long)
+	require.ErrorContains(t, Check(), "32 characters")
+	require.NoError(t, CheckForRanks())
 
-	path := useFile(t, long)
+	path := useFile(t, long+"\nshort")
 	s, err := OpenEncrypting("", false, quiet)
 	require.NoError(t, err)
-	replace(t, path, "short\n"+long)
-	s.file.Reload()
-	require.Equal(t, []string{long}, s.Get().Used)
-	require.NotContains(t, s.Get().Accepted, "short")
+	want := []string{long, long + "\nshort"}
+	require.Equal(t, Secrets{Used: want, Accepted: want}, s.Get())
 	replace(t, path, "short")
 	s.file.Reload()
-	require.Empty(t, s.Get().Accepted)
+	require.Equal(t, Secrets{Used: want, Accepted: want}, s.Get(), "the file is invalid")
 }
 
 func TestAPipeIsReadOnce(t *testing.T) {

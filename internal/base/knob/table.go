@@ -14,7 +14,7 @@ var (
 	Secret = add(text("SERRY_SECRET", "")).hidden().
 		does("Shared secret that authenticates every connection between ranks, and between transfer engines. It is never sent or stored. " +
 			"Use a long random string, the same in all of them.")
-	SecretFile = add(text("SERRY_SECRET_FILE", "")).
+	SecretFile = add(text("SERRY_SECRET_FILE", "")).hidden().
 			does("File that replaces SERRY_SECRET, so that the secret can change while processes run. It has one secret on each line. " +
 			"A process uses the first, accepts all, and reads the file again every second.")
 	Encrypt = add(boolean("SERRY_ENCRYPT", "off")).

@@ -157,7 +157,7 @@ func (c *Channel) admit(s *Stream, session [16]byte, used protection) error {
 	case !unix && c.cfg.encrypts() && !used.derived:
 		return refusal(Mismatch, "it accepts only encrypted connections; set SERRY_ENCRYPT=on in both processes")
 	case !unix && used != c.cfg.protection():
-		return refusal(Mismatch, "only one side is set to use TLS")
+		return refusal(Mismatch, "only one side is set to use TLS, or they have different settings; give both --tls-cert or its like, or neither")
 	case builtIn && unix && c.cfg.OnlyTCP:
 		return refusal(Declined, "it is set to use only TCP")
 	case builtIn:

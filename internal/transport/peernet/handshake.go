@@ -136,7 +136,7 @@ func (h *handshake) receiveProof(role string) error {
 	return nil
 }
 
-const secretAdvice = "set the same SERRY_SECRET on all ranks and engines, or list it in their SERRY_SECRET_FILE"
+const secretAdvice = "set the same SERRY_SECRET on all ranks, engines and masters, or list it in their SERRY_SECRET_FILE"
 
 func (h *handshake) wrongKey() error {
 	advice := secretAdvice
