@@ -174,6 +174,12 @@ def test_operators_settings_reach_the_pods():
     assert users == {"prefill": 1000, "decode": 1000, "proxy": 65532, "master": 65532, "store": 65532}
 
 
+def test_variables_are_strings():
+    given = [{"name": "A", "value": 2000000}, {"name": "B", "value": False}, {"name": "C", "value": "2"}]
+    pod = next(o for o in render({"decode": {"env": given}}) if o["metadata"]["name"].endswith("decode"))["spec"]["template"]
+    assert [e["value"] for e in container(pod)["env"] if len(e["name"]) == 1] == ["2000000", "false", "2"]
+
+
 def test_engines_run_without_root_unless_their_settings_need_it():
     def engine(**values):
         pod = next(o for o in render({"engine": values}) if o["metadata"]["name"].endswith("decode"))["spec"]["template"]

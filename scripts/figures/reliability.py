@@ -63,7 +63,7 @@ def failover(runs: list[Any]) -> Table:
     return table
 
 
-@benchmark("go test -timeout 1h -run '^$' -bench Pause -benchtime 9x ./ep/moe")
+@benchmark("go test -timeout 1h -run '^$' -bench Pause -benchtime 5x ./ep/moe")
 def repair(runs: list[Any]) -> Table:
     cases = {WITH_REPAIR: "kill", "without a fault": "calm"}
     rows = [[label, *(duration(runs[0][f"{name}-{key}-ns"]) for key in ("p50", "max"))] for label, name in cases.items()]

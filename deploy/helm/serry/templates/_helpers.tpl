@@ -291,6 +291,10 @@ root context and the role. env, volumeMounts and volumes are optional, and have 
 {{- $env = append $env (dict "name" $name "valueFrom" (dict "secretKeyRef" $source)) }}
 {{- end }}
 {{- $env = include "serry.overlay" (list "name" $env $settings.env) | fromJsonArray }}
+{{- /* Kubernetes wants a string, also where YAML or --set has given a number. */}}
+{{- range $env }}
+{{- if not (or (kindIs "invalid" .value) (kindIs "string" .value)) }}{{ $_ := set . "value" (toJson .value) }}{{ end }}
+{{- end }}
 {{- $container := dict "securityContext" $security "env" $env "volumeMounts" (concat $mounts $settings.volumeMounts | default list) }}
 {{- toYaml $container | indent 4 }}
 {{ toYaml (dict "volumes" (concat $volumes $settings.volumes | default list)) }}
