@@ -175,7 +175,7 @@ def test_kills_of_decoders_behind_smg(cluster):
     bodies = [{"model": "m", "frequency_penalty": 0.5}, {"model": "m", "regex": "[a-z ]{200}"}]
     asks = [(path, body) for path in ("/v1/completions", "/v1/chat/completions") for body in bodies]
     wanted = [routers.Stream(proxy.url, path, 120, **body).result() for path, body in asks]
-    assert routers.serry("drill", proxy.url).returncode == 0
+    assert routers.serry("drill", proxy.url, "--routes=chat,completions").returncode == 0  # SMG cannot continue responses
     for kill in range(KILLS):
         victim, before = decoders[kill % 2], routers.continued(proxy)
         streams = [routers.Stream(proxy.url, path, 120, **body) for path, body in asks * 2]
