@@ -116,7 +116,7 @@ def main() -> None:
         for number in signal.SIGINT, signal.SIGTERM:
             signal.signal(number, signal.SIG_DFL)
         store._client.control("drain_memory", seconds=_GRACE_SECONDS)
-        if store.close():
+        if store._close():
             sys.exit("mooncake_client: hard pins were lost; the reason is above")
 
 

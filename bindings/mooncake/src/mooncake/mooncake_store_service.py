@@ -65,7 +65,7 @@ class MooncakeStoreService:
         server, self._server = self._server, None
         if server:
             await asyncio.to_thread(server.close)
-        self._lost_pins = await asyncio.to_thread(self.store.close) != 0
+        self._lost_pins = await asyncio.to_thread(self.store._close) != 0
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -241,8 +241,13 @@ class MooncakeDistributedStore(TensorCalls):
     def close(self) -> int:
         """Leaves the pool, with the replicas in this client's memory. It is idempotent, and setup may follow.
 
-        It returns 0, or -1 if hard pins in that memory could be neither moved nor saved. The log says how many, and why.
+        It returns 0, as in Mooncake. If hard pins in that memory could be neither moved nor saved, it logs an error.
         """
+        self._close()
+        return 0
+
+    def _close(self) -> int:
+        """Closes the store, and returns a negative code if hard pins were lost."""
         with self._lifecycle:
             self._cleanup.close()
             code = self._client.close_code
