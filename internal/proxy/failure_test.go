@@ -73,7 +73,9 @@ func TestFailedTransferMovesToAnotherPrefiller(t *testing.T) {
 
 // SGLang's prefiller waits for its decoder, so a decoder that hangs looks like a stalled prefiller.
 func TestStalledPairMovesToAnotherDecoder(t *testing.T) {
-	r := start(t, func(c *Config) { c.Protocol, c.StallTimeout = SGLang, 30*time.Millisecond }, P, D, D)
+	long.Slow(t)
+	t.Parallel()
+	r := start(t, func(c *Config) { c.Protocol, c.StallTimeout = SGLang, shortStall }, P, D, D)
 	r.engines[0].fail(hang)
 	r.refused(r.post(whole, requestIDHeader, "id"), http.StatusGatewayTimeout, "instance_stalled")
 	options := r.get("/decisions/id").Get("attempts.1.decode_options.#.instance").Array()
@@ -156,12 +158,18 @@ func TestFailingInstanceIsAvoided(t *testing.T) {
 	require.Equal(t, r.engines[0].URL, r.get("/instances").Get("#(suspect==true).url").Str)
 }
 
+// The stall timeout also limits a request's wait for the health check that clears an instance for the next attempt.
 func TestStalls(t *testing.T) {
+	long.Slow(t)
+	t.Parallel()
 	each(t, func(t *testing.T, protocol func(*Config), body string) {
-		r := start(t, func(c *Config) { protocol(c); c.StallTimeout = 30 * time.Millisecond }, P, D)
+		r := start(t, func(c *Config) { protocol(c); impatient(c) }, P, D)
 		r.engines[0].fail(hang)
 		r.refused(r.post(body), http.StatusGatewayTimeout, "instance_stalled")
 	})
+}
+
+func TestRequestTimesOut(t *testing.T) {
 	r := start(t, func(c *Config) { c.Timeout = 30 * time.Millisecond }, policy.Plain)
 	r.engines[0].fail(hang)
 	r.refused(r.post(whole), http.StatusGatewayTimeout, "timeout")
