@@ -45,6 +45,19 @@ func TestLinkPastIdleConnections(t *testing.T) {
 	require.Empty(t, logged.b.String())
 }
 
+// breakUnixSocket gives an address a unix socket that closes its first connection.
+func breakUnixSocket(t *testing.T, at *Address) {
+	at.Unix += "-broken"
+	broken, err := net.Listen("unix", at.Unix)
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = broken.Close() })
+	go func() {
+		if c, err := broken.Accept(); err == nil {
+			c.Close()
+		}
+	}()
+}
+
 // A rank whose unix connection breaks during the handshake causes the warning about shared memory only if it is alive.
 func TestOnlyALivePeerIsReportedAsNotSharingMemory(t *testing.T) {
 	for _, alive := range []bool{true, false} {
@@ -54,15 +67,7 @@ func TestOnlyALivePeerIsReportedAsNotSharingMemory(t *testing.T) {
 		a, b := open(t, ca, newRec()), open(t, testConfig(t, "rank 1"), newRec())
 		at, err := ParseAddr(b.Addr())
 		require.NoError(t, err)
-		at.Unix += "-broken"
-		broken, err := net.Listen("unix", at.Unix)
-		require.NoError(t, err)
-		defer broken.Close()
-		go func() {
-			if c, err := broken.Accept(); err == nil {
-				c.Close()
-			}
-		}()
+		breakUnixSocket(t, at)
 		if !alive {
 			require.NoError(t, b.Close())
 		}

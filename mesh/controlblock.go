@@ -9,6 +9,7 @@ import (
 	"net"
 	"os"
 	"runtime"
+	"sync/atomic"
 
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/transport/peernet"
@@ -41,15 +42,52 @@ func (m *Mesh) MakeWords() error {
 }
 
 // Words waits until this process has created or received the control block, and returns it. It stays mapped while the Mesh is reachable.
+//
+// It fails if a peer has the same block, but cannot share memory with this process. The ranks that share memory with both
+// would then exchange data in one way, and those two in another.
 func (m *Mesh) Words(ctx context.Context) ([]byte, error) {
 	select {
 	case <-m.controlReady:
+		if p := m.unsharedMapper(); p != nil {
+			return nil, fmt.Errorf("mesh: %s shares memory with other ranks of this host, but not with %s: "+
+				"see the warnings of both, and start this rank again, or set SERRY_LINKS=tcp", m.cfg.Name, p.name)
+		}
 		return m.control.Load().Bytes()[:WordsBytes:WordsBytes], nil
 	case <-ctx.Done():
 		return nil, fmt.Errorf("mesh: waiting for the host's shared control block: %w", context.Cause(ctx))
 	case <-m.ctx.Done():
 		return nil, errClosed
 	}
+}
+
+// unsharedMapper returns a live peer that has mapped our control block but not our segment, or nil. Each of two such
+// processes enters the ring before it looks, so at least one finds the other.
+func (m *Mesh) unsharedMapper() *Peer {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, p := range m.peers {
+		shouldShare := p.address.Host == m.hostID && !p.address.OnlyTCP && !m.onlyTCP
+		unshared := shouldShare && p.mem == nil
+		if unshared && !p.ended.Load() && hasMapped(m.control.Load(), p.nonce) {
+			return p
+		}
+	}
+	return nil
+}
+
+func mapperWord(s *host.Segment, i uint64) *atomic.Uint64 {
+	return host.Word64(s.Bytes(), offMappers+8*int(i%mappers))
+}
+
+func mapperTag(n Nonce) uint64 { return binary.LittleEndian.Uint64(n[:]) | 1 }
+
+func hasMapped(s *host.Segment, n Nonce) bool {
+	for i := range uint64(mappers) {
+		if mapperWord(s, i).Load() == mapperTag(n) {
+			return true
+		}
+	}
+	return false
 }
 
 // setControl adopts s as the control block, and passes it to the peers that lack one. It returns false if the mesh already has a block or
@@ -62,6 +100,7 @@ func (m *Mesh) setControl(s *host.Segment) bool {
 		return false
 	}
 	m.seg.controlID().Store(id) // publish the ID before the block can be used
+	mapperWord(s, host.Word64(s.Bytes(), offMapperCount).Add(1)).Store(mapperTag(m.nonce))
 	m.control.Store(s)
 	close(m.controlReady)
 	dontFork(s.Bytes())

@@ -159,3 +159,32 @@ func TestEvictionNoticeIsAuthenticated(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+// a and c fall back to TCP for their link, although each shares memory with b.
+func TestSharingMemoryWithAPartOfTheHostIsRefused(t *testing.T) {
+	for _, links := range []string{"auto", "tcp"} {
+		last := testConfig(t, "c")
+		last.Links = links
+		a, b, _, _ := pair(t, newRec(), newRec(), nil)
+		c := open(t, last, newRec())
+		require.NoError(t, b.MakeWords())
+		at, err := ParseAddr(a.Addr())
+		require.NoError(t, err)
+		breakUnixSocket(t, at)
+		_, err = c.Connect(short(t), at.encode())
+		require.NoError(t, err)
+		_, err = a.Words(short(t))
+		require.NoError(t, err, "c shares memory with nobody so far")
+
+		_, err = c.Connect(short(t), b.Addr())
+		require.NoError(t, err)
+		_, err = c.Words(short(t))
+		if links == "tcp" {
+			require.NoError(t, err, "c sends all its data in frames")
+		} else {
+			require.ErrorContains(t, err, "c shares memory with other ranks of this host, but not with "+a.cfg.Name)
+		}
+		_, err = b.Words(short(t))
+		require.NoError(t, err)
+	}
+}

@@ -40,7 +40,7 @@ import (
 // A reader copies each field once, and validates it before use.
 const (
 	segMagic   = "serrySEG"
-	segVersion = 5 // the version also changes with the layout of the arena in package collectives
+	segVersion = 6 // the version also changes with the layout of the arena in package collectives
 
 	offToken      = 112
 	offIterations = 128
@@ -55,8 +55,14 @@ const (
 	noWatcher     = ^uint32(0)
 
 	// WordsBytes is the size of a host's control block (see Mesh.MakeWords).
-	WordsBytes  = 1 << 20
-	controlSize = WordsBytes + 8 // the control block is followed by its random ID, which is never 0
+	WordsBytes = 1 << 20
+
+	// The control block is followed by its random ID, which is never 0, and by a count and a ring of the processes
+	// that have mapped it.
+	offMapperCount = WordsBytes + 8
+	offMappers     = offMapperCount + 8
+	mappers        = 4096
+	controlSize    = offMappers + 8*mappers
 )
 
 // segment is this process's segment, and the allocator of its death words. Each peer gets a word of its own, because the kernel wakes only

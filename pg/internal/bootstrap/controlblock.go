@@ -2,6 +2,7 @@ package bootstrap
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -41,7 +42,7 @@ func ShareWords(ctx context.Context, own *mesh.Mesh, rank int, ms []fault.Member
 			return nil, fmt.Errorf("waiting for all ranks of this host to map its control block: %w", ctx.Err())
 		case err == nil:
 			time.Sleep(100 * time.Microsecond)
-		case ctx.Err() != nil:
+		case ctx.Err() != nil, !errors.Is(err, context.DeadlineExceeded):
 			return nil, err
 		case holder >= 0 && time.Since(noHolderAt) > passLimit:
 			return nil, fmt.Errorf("rank %d has not passed this host's control block within %v: see its log, and start this rank again",
