@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/collectives"
@@ -131,25 +132,23 @@ func slowJob(t *testing.T, job string, hosts []*harness.Host) (ranks []*harness.
 	return ranks
 }
 
-// awaitShares returns the first picture in which so many ranks have been waiting for most of the time.
-func awaitShares(t *testing.T, rank *harness.Proc, waiting int) (w *status.World) {
-	require.Eventually(t, func() bool {
+// awaitStragglers waits until so many ranks have been waiting for most of the time, and serry status names exactly the
+// wanted ranks. A busy machine can make any rank a true straggler for a while.
+func awaitStragglers(t *testing.T, job string, rank *harness.Proc, waiting int, want ...int) {
+	require.EventuallyWithT(t, func(t *assert.CollectT) {
 		var out strings.Builder
 		var ws []*status.World
-		if run([]string{"status", "--json", strconv.Itoa(rank.Pid())}, &out, &out) != 0 || json.Unmarshal([]byte(out.String()), &ws) != nil {
-			return false
+		require.Zero(t, run([]string{"status", "--json", strconv.Itoa(rank.Pid())}, &out, &out), out.String())
+		require.NoError(t, json.Unmarshal([]byte(out.String()), &ws))
+		w := ws[0]
+		waiters := slices.DeleteFunc(slices.Clone(w.Ranks), func(r status.Rank) bool { return r.WaitShare < 0.6 })
+		require.GreaterOrEqual(t, len(waiters), waiting, "%s: %+v", job, w.Ranks)
+		var named []int
+		for _, s := range w.Stragglers {
+			named = append(named, s.Rank)
 		}
-		w = ws[0]
-		return len(slices.DeleteFunc(slices.Clone(w.Ranks), func(r status.Rank) bool { return r.WaitShare < 0.6 })) >= waiting
+		require.Equal(t, want, named, "%s: %+v", job, w.Ranks)
 	}, 2*time.Minute, 200*time.Millisecond)
-	return w
-}
-
-// requireStraggler checks that serry status names slowRank, and no other.
-func requireStraggler(t *testing.T, job string, rank *harness.Proc) {
-	w := awaitShares(t, rank, 3)
-	require.Len(t, w.Stragglers, 1, "%s: %+v", job, w.Ranks)
-	require.Equal(t, slowRank, w.Stragglers[0].Rank, job)
 }
 
 func TestStatusNamesAStraggler(t *testing.T) {
@@ -161,11 +160,10 @@ func TestStatusNamesAStraggler(t *testing.T) {
 	}
 	for job, ranks := range jobs {
 		if job != "balanced" {
-			requireStraggler(t, job, ranks[0])
+			awaitStragglers(t, job, ranks[0], 3, slowRank)
 		}
 	}
-	w := awaitShares(t, jobs["balanced"][0], 4)
-	require.Empty(t, w.Stragglers, "%+v", w.Ranks)
+	awaitStragglers(t, "balanced", jobs["balanced"][0], 4)
 
 	addr, err := jobs["chain"][3].Line("metrics ", time.Minute)
 	require.NoError(t, err)
@@ -187,6 +185,6 @@ func TestStatusNamesAStragglerOfAnotherHost(t *testing.T) {
 		jobs[job] = slowJob(t, job, hosts)
 	}
 	for job, ranks := range jobs {
-		requireStraggler(t, job, ranks[0])
+		awaitStragglers(t, job, ranks[0], 3, slowRank)
 	}
 }
