@@ -50,7 +50,7 @@ func (m *Mesh) Words(ctx context.Context) ([]byte, error) {
 	case <-m.controlReady:
 		if p := m.unsharedMapper(); p != nil {
 			return nil, fmt.Errorf("mesh: %s shares memory with other ranks of this host, but not with %s: "+
-				"see the warnings of both, and start this rank again, or set SERRY_LINKS=tcp", m.cfg.Name, p.name)
+				"the log of one of the two says why; start this rank again, or set SERRY_LINKS=tcp", m.cfg.Name, p.name)
 		}
 		return m.control.Load().Bytes()[:WordsBytes:WordsBytes], nil
 	case <-ctx.Done():
