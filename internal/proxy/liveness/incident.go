@@ -37,8 +37,11 @@ func (in *Instance) Report(now, sent time.Time, run int) *Incident {
 }
 
 // fail returns the outage to which a failure of the instance belongs. A rank that its group has left behind in a recovery may be
-// noticed much later, and that is no new failure.
+// noticed much later, and that is no new failure. Until then it may be silent, or go on saying that it is paused.
 func (in *Instance) fail(now time.Time) *Outage {
+	if in.outage != nil && !in.outage.cured.IsZero() {
+		return in.outage
+	}
 	active := Latest(in.LastStep(), Latest(in.paused, in.returned))
 	for _, outage := range in.Group.cured {
 		if outage.cured.Sub(active) > settleTime {

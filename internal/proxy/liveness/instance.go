@@ -69,7 +69,7 @@ type Instance struct {
 	worked           time.Time // it is known to have worked after this time
 	stuck            time.Time // if it is Hung, a time by which it had stopped; zero if none is known
 
-	outage       *Outage // the one in which it last died, hung or faulted
+	outage       *Outage // the one in which it has died, hung or faulted; nil once it works again
 	pending      []*Incident
 	strikes      int
 	suspectUntil time.Time
@@ -126,6 +126,9 @@ func (in *Instance) Observe(c Check) (probe bool) {
 		in.Group.resume(c.Now, in.outage, faulted)
 	} else if in.state == Working {
 		in.Group.progress(c.Progress)
+	}
+	if in.state == Working {
+		in.outage = nil
 	}
 	return probe
 }

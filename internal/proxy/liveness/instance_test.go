@@ -53,3 +53,32 @@ func TestFirstStreamAfterIdlingIsNoHang(t *testing.T) {
 	in.Observe(Check{Began: later, Now: later, Progress: now})
 	require.True(t, in.LooksHung())
 }
+
+// A rank whose worker is stuck goes on answering that it is paused, until the proxy learns that scale_down has removed it.
+func TestFaultCountsOnceForARankThatIsLeftBehind(t *testing.T) {
+	for _, end := range []Claim{SaysDead, SaysFaulted} {
+		limits := Limits{Stall: 100 * time.Second, Check: 5 * time.Second}
+		survivor, stuck := New(limits), New(limits)
+		stuck.Group = survivor.Group
+		say := func(in *Instance, second int, claim Claim) {
+			in.Observe(Check{Began: at(second), Now: at(second), Report: Report{At: at(second), Claim: claim}})
+		}
+		say(survivor, 0, NoClaim)
+		say(stuck, 0, NoClaim)
+		say(survivor, 10, SaysFaulted)
+		first := survivor.Report(at(10), at(1), survivor.Run())
+		for second := 12; second <= 101; second++ {
+			say(stuck, second, SaysFaulted)
+			if second == 100 {
+				say(survivor, second, NoClaim)
+			}
+		}
+		run := stuck.Run()
+		say(stuck, 102, end)
+		require.Same(t, first.Outage, stuck.Report(at(102), at(10), run).Outage)
+
+		say(stuck, 200, NoClaim)
+		say(stuck, 210, SaysFaulted)
+		require.NotSame(t, first.Outage, stuck.Report(at(210), at(201), stuck.Run()).Outage, "it has worked in between")
+	}
+}
