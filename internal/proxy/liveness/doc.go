@@ -48,5 +48,5 @@
 //
 // The ranks of a group die one after another, so one request can meet several of those deaths. Their incidents share an [Outage].
 // It ends when a member restarts, recovers from a fault, or generates a token well after the failure. The next death in a
-// fault-tolerant group is therefore a new outage.
+// fault-tolerant group is therefore a new outage, unless that rank has not worked since the previous one.
 package liveness
