@@ -158,6 +158,9 @@ func (p *proc) slip(kind Kind, mistake func() error) {
 	w.slips.latest = p
 	w.recordFault(p, history.Slip, 0, true)
 	fault := len(w.injected) - 1
+	if kind == WrongLayer && w.chance(0.3) {
+		p.dieDuringVote()
+	}
 	err := mistake()
 	w.injected[fault].Until = int64(w.now)
 	if o := outcome(err); o == history.Evicted || o == history.NoQuorum {
@@ -166,6 +169,16 @@ func (p *proc) slip(kind Kind, mistake func() error) {
 	}
 	w.sleep(p.caller, w.between(0, 50*time.Millisecond))
 	w.kill(p, Crash)
+}
+
+// dieDuringVote kills p soon, and delays the messages within its host. The others then notice the death before
+// they have evicted p, so they count what it has completed as their own progress.
+func (p *proc) dieDuringVote() {
+	const lag = 5 * time.Millisecond
+	w := p.w
+	p.host.lag += lag
+	w.later(2*lag, func() { p.host.lag -= lag })
+	w.later(w.between(0, time.Millisecond), func() { w.kill(p, Crash) })
 }
 
 var errPanic = errors.New("a bug in an expert")

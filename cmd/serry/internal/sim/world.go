@@ -28,6 +28,7 @@ type machine struct {
 	id    int
 	words []byte
 	delay time.Duration // its latency to other hosts
+	lag   time.Duration // added to the messages within the host
 }
 
 // World is one simulated run: its hosts, processes, program and faults, and what the processes have reported so far.
@@ -525,7 +526,7 @@ func (w *World) done() bool {
 
 func (w *World) latency(p, q *proc) time.Duration {
 	if p.host == q.host {
-		return w.between(3*time.Microsecond, 30*time.Microsecond)
+		return p.host.lag + w.between(3*time.Microsecond, 30*time.Microsecond)
 	}
 	d := p.host.delay + w.between(0, q.host.delay)
 	if w.rnd.Uint32()&31 == 0 {
