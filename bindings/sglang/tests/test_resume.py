@@ -29,6 +29,7 @@ PROGRAMS = pathlib.Path(__file__).with_name("resume")
 KILLS = 4  # each of two instances dies once as it started, and once as a replacement
 FLAGS = "--served-model-name m --max-running-requests 32 --max-total-tokens 16384"
 PARSERS = "--reasoning-parser qwen3 --tool-call-parser qwen"
+EVENLY = "--policy least-load"  # for kills: the default may give the slower instance no request
 
 
 @pytest.fixture(scope="module")
@@ -127,8 +128,7 @@ def test_kills(cluster):
     """The instances differ in what does not matter to a client."""
     flags = [f"{FLAGS} {PARSERS} --chunked-prefill-size 32", f"{FLAGS} {PARSERS} --page-size 1 --disable-overlap-schedule"]
     servers = [cluster.serve(f"instance{i}", "first", flags[i], forked=False) for i in range(2)]
-    policy = "--policy least-load "  # the default may give the slower instance no request
-    proxy = Proxy(cluster, policy + " ".join(f"--instance {server.url}" for server in servers))
+    proxy = Proxy(cluster, f"{EVENLY} " + " ".join(f"--instance {server.url}" for server in servers))
     rounds = Rounds(proxy, "single")
     for cuts in "6", "40 70":
         rounds.disturb(cuts)
@@ -147,7 +147,8 @@ def test_the_decoder_of_a_pair(cluster):
     )
     prefiller = cluster.serve("prefill", "first", f"{flags} prefill")
     decoders = [cluster.serve(f"decode{i}", "first", f"{flags} decode") for i in range(2)]
-    proxy = Proxy(cluster, f"--protocol sglang --prefill {prefiller.url} {bootstrap} " + " ".join(f"--decode {d.url}" for d in decoders))
+    roles = f"--prefill {prefiller.url} {bootstrap} " + " ".join(f"--decode {d.url}" for d in decoders)
+    proxy = Proxy(cluster, f"--protocol sglang {EVENLY} {roles}")
     rounds = Rounds(proxy, "pair")
     for cuts in "6", "40 70", "97":
         rounds.disturb(cuts)
