@@ -31,5 +31,5 @@
 // One world in four also runs steps of package ep under one of its three failure policies, and compares each output
 // with a plain loop. Where hosts have several ranks, every second world does, most of them through relays.
 // Their steps belong to three layers with different weights. In two thirds of them, established ranks also go out
-// of step, are cancelled or panic (slips.go). Some of those die while the others vote on their mistake.
+// of step, are cancelled or panic (slips.go). A rank in the wrong layer may die while the others vote on it.
 package sim

@@ -150,7 +150,8 @@ func (c *cancelledAt) Err() error {
 	return nil
 }
 
-// slip makes a mistake. Unless the process is evicted for it, it exits a little later.
+// slip makes a mistake. Unless the process is evicted for it, it exits a little later. A process in the wrong
+// layer may be killed before that.
 func (p *proc) slip(kind Kind, mistake func() error) {
 	w := p.w
 	w.tracef("-- %v errs: %v", p, kind)
@@ -171,8 +172,8 @@ func (p *proc) slip(kind Kind, mistake func() error) {
 	w.kill(p, Crash)
 }
 
-// dieDuringVote kills p soon, and delays the messages within its host. The others then notice the death before
-// they have evicted p, so they count what it has completed as their own progress.
+// dieDuringVote kills p soon, and delays the messages within its host. The others may then notice the death
+// before they have evicted p. If all ranks share a host, they count what p has completed as their own progress.
 func (p *proc) dieDuringVote() {
 	const lag = 5 * time.Millisecond
 	w := p.w
