@@ -17,7 +17,8 @@ from safetensors.torch import load_file, save_file
 from serry_vllm.weights import TrainerInfo, UpdateFailed
 from vllm.distributed.weight_transfer import base, clients, factory
 
-FOLDER = pathlib.Path(sys.argv[1] if os.path.isdir(sys.argv[1]) else snapshot_download(sys.argv[1], local_files_only=True))
+FILES = ["*.json", "*.txt", "model.safetensors"]
+FOLDER = pathlib.Path(sys.argv[1] if os.path.isdir(sys.argv[1]) else snapshot_download(sys.argv[1], allow_patterns=FILES))
 CHECKPOINT = load_file(FOLDER / "model.safetensors")
 KEY = "model.layers.1.self_attn.k_proj.weight"
 DAMAGE = {
