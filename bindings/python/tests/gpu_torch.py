@@ -44,8 +44,10 @@ def environment() -> dict[str, str]:
     if gpu_driver.REAL:
         assert torch.cuda.is_available(), "SERRY_TEST_GPU is set, and torch finds no GPU"
         return {}
-    if not (Path(torch.__file__).parents[1] / "nvidia/cu13/include/crt").exists() or not hasattr(torch.Stream, "native_handle"):
-        pytest.skip("the test bed needs a recent torch for CUDA 13, and nvidia-cuda-crt")
+    if not hasattr(torch.Stream, "native_handle"):
+        pytest.skip("this torch has no Stream.native_handle, which the test bed needs")
+    if not (Path(torch.__file__).parents[1] / "nvidia/cu13/include/crt").exists():
+        pytest.skip("the test bed needs torch for CUDA 13, and nvidia-cuda-crt")
     operators = _compiled("operators.cpp", "-lc10", "-ltorch_cpu")
     return gpu_driver.environment() | {"LD_PRELOAD": _compiled("runtime.cpp"), "SERRY_TEST_TORCH_OPERATORS": operators}
 
