@@ -2,7 +2,8 @@
 
 PKG       ?= ./...
 P         ?= 3
-FUZZTIME  ?= 20s
+# A count, because Go before 1.27 sometimes reports the end of a duration as a failure (go.dev/issue/75804).
+FUZZTIME  ?= 50000x
 BENCHARGS ?= all
 PEERARGS  ?=
 TORCH     ?=
@@ -36,7 +37,7 @@ help: ## list the targets and variables
 		UNITS 'words that select units of test-long by name, such as "vllm :./ep"' \
 		BUDGET 'the time after which test-long stops, such as 90m' \
 		PYTHON 'the Python that build/venv is made from (python3)' \
-		FUZZTIME 'time per fuzz target (20s)' \
+		FUZZTIME 'inputs or time per fuzz target, such as 20s (50000x)' \
 		RDMAPARTS 'parts of test-rdma (go python bench); RDMA_VM=1 uses the guest even if there are devices' \
 		FIGURES 'the files of docs/results that make figures measures, such as "ep tcp" (all)' \
 		SIMARGS 'flags of serry sim' \

@@ -23,7 +23,7 @@ long-units:
 	$(call units,race brief-fuzz cross wheels rdma devices torches,python,alone)
 
 check-brief-fuzz:
-	+@$(submake) check-fuzz FUZZTIME=3s
+	+@$(submake) check-fuzz FUZZTIME=10000x
 
 check-pylong:
 	$(call pytest,90m,long,$(dir $(UNIT)),$(UNIT))

@@ -23,6 +23,8 @@ func TestModel(t *testing.T) {
 func FuzzParseCard(f *testing.F) {
 	f.Add(Card{Rank: 7, Ranks: 8, PartBytes: 256}.Encode())
 	f.Add(Card{Rank: 8, Ranks: 9}.Encode())
+	valid := Card{Ranks: 1}.Encode()
+	f.Add(append(valid[:len(valid)-1], 2)) // Grown is neither false nor true
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if c, err := ParseCard(b); err == nil {
 			require.Equal(t, b, c.Encode())

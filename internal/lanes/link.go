@@ -35,8 +35,8 @@ func (c Card) Encode() []byte {
 
 // ParseCard is the inverse of Encode.
 func ParseCard(b []byte) (c Card, err error) {
-	n, err := binary.Decode(b, binary.LittleEndian, &c)
-	if inRange := c.Rank < c.Ranks && c.Ranks <= kernels.LaneRanks; err != nil || n != len(b) || !inRange {
+	_, err = binary.Decode(b, binary.LittleEndian, &c)
+	if inRange := c.Rank < c.Ranks && c.Ranks <= kernels.LaneRanks; err != nil || !bytes.Equal(b, c.Encode()) || !inRange {
 		return Card{}, Unsupported("a rank has described its memory wrongly: run the same release on all")
 	}
 	return c, nil

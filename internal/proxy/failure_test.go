@@ -345,6 +345,7 @@ func FuzzRequest(f *testing.F) {
 
 func FuzzEvents(f *testing.F) {
 	f.Add(": hi\n\ndata: {}\r\n\r\ndata: [DONE]\n\n", uint8(3))
+	f.Add("data: {}\n\ndata: [DO", uint8(0))
 	f.Fuzz(func(t *testing.T, text string, step uint8) {
 		var parts []io.Reader
 		for rest := text; rest != ""; rest = rest[min(len(rest), int(step)+1):] {
@@ -352,7 +353,8 @@ func FuzzEvents(f *testing.F) {
 		}
 		p := New(Defaults())
 		defer p.Close()
-		events, passed := &eventReader{api: completionsAPI, from: &engine{}, body: io.MultiReader(parts...), memory: &allowance{pool: p.buffered}, limit: 4096}, ""
+		from := &engine{live: liveness.New(liveness.Limits{})}
+		events, passed := &eventReader{api: completionsAPI, from: from, body: io.MultiReader(parts...), memory: &allowance{pool: p.buffered}, limit: 4096}, ""
 		for failed := (*failure)(nil); failed == nil && !events.done; {
 			var chunk []byte
 			chunk, failed = events.next()
