@@ -242,7 +242,7 @@ def trains_on_threads(rank):
     def run(index):
         def before_step(step):
             time.sleep(0.02 * ((rank + index + step) % 2))
-            if (rank, index, step) == (2, 1, 2):
+            if (rank, step) == (2, 2):  # in the faster thread, because a model that has finished is not repaired
                 die()
 
         train(models[index], both[index], 4, before_step)
