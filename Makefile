@@ -37,7 +37,7 @@ help: ## list the targets and variables
 		UNITS 'words that select units of test-long by name, such as "vllm :./ep"' \
 		BUDGET 'the time after which test-long stops, such as 90m' \
 		PYTHON 'the Python that build/venv is made from (python3)' \
-		FUZZTIME 'inputs or time per fuzz target, such as 20s (50000x)' \
+		FUZZTIME 'how many inputs each fuzz target gets, followed by x (50000x)' \
 		RDMAPARTS 'parts of test-rdma (go python bench); RDMA_VM=1 uses the guest even if there are devices' \
 		FIGURES 'the files of docs/results that make figures measures, such as "ep tcp" (all)' \
 		SIMARGS 'flags of serry sim' \
@@ -123,7 +123,7 @@ nocgo: ## compile everything with CGO_ENABLED=0
 lint: ## run gofmt, go vet, staticcheck, internal/testing/lint, clang-format, shellcheck, and ruff and mypy after make python
 	$(call checks,$(addprefix check-,fmt style vet staticcheck lint pylint))
 
-fuzz: ## run each fuzz target for FUZZTIME
+fuzz: ## run each fuzz target on FUZZTIME inputs
 	$(call checks,check-fuzz)
 
 binaries: # those that the next targets run
