@@ -197,7 +197,7 @@ func (l *Link) form(ctx context.Context) (*Session, error) {
 		}
 		c, err := ParseCard(part)
 		if err != nil {
-			return nil, err
+			return nil, Unsupported(fmt.Sprintf("rank %d: %v", rank, err))
 		}
 		cards, tag = append(cards, c), max(tag, c.Tag+1)
 		s.members = append(s.members, member{int(c.Rank), rank, l.group.Slots()[rank], c.ID})
