@@ -112,10 +112,11 @@ func TestProxyWarnsOfOpenDoors(t *testing.T) {
 	} {
 		cmd, out := process(t, args("proxy --port 0 --instance", engine.URL, "--engine-key-file", key, flags))
 		out.await(t, "instance is ready", 1)
-		require.Contains(t, out.String(), want)
-		require.Equal(t, want != "", strings.Contains(out.String(), "without a key get in"), flags)
 		require.NoError(t, cmd.Process.Signal(syscall.SIGTERM))
 		require.Zero(t, exitCodeOf(t, cmd, out), out)
+		// An instance can be ready before the last warning, so read the output after the exit.
+		require.Contains(t, out.String(), want)
+		require.Equal(t, want != "", strings.Contains(out.String(), "without a key get in"), flags)
 	}
 }
 
