@@ -8,6 +8,8 @@ import sys
 import urllib.request
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -55,6 +57,15 @@ def test_the_readme_starts_with_the_demo_and_the_tests():
 
 def test_the_pages_have_the_published_figures():
     run("-m", "scripts.figures", "--check")
+
+
+def test_the_figure_of_transfers_is_refused_without_its_peer(monkeypatch):
+    monkeypatch.syspath_prepend(ROOT)
+    from scripts.figures.store import transfer
+
+    copy = {"who": "memcpy", "part": "host", "op": "write", "entries": 1, "entry_bytes": 8, "p50_ns": 1}
+    with pytest.raises(ValueError, match="Mooncake is not installed"):
+        transfer([{"transfers": [copy]}])
 
 
 def test_the_site_builds_strictly_and_can_be_searched(tmp_path):

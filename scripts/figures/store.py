@@ -12,6 +12,8 @@ def speed(row: Any) -> str:
 @benchmark(f"{BENCH} transfer --parts host,tcp --json -")
 def transfer(runs: list[Any]) -> Table:
     rows, table = runs[0]["transfers"], [["case", "peer", "from Go", "from `mooncake.engine`"]]
+    if not select(rows, who="Mooncake"):
+        raise ValueError("Mooncake is not installed; make figures installs it")
     for peer in select(rows, who="memcpy") + select(rows, who="Mooncake"):
         case = select(rows, **{key: peer[key] for key in ("part", "op", "entries", "entry_bytes")})
         path = "TCP" if peer["part"] == "tcp" else "one host"
