@@ -266,6 +266,8 @@ type Caller struct {
 	AnyOf    Set    // if it is a receive from any rank: the ranks that could end it
 	Boundary uint64 // the Boundary in which the caller is held until all members have reached it, or 0
 
+	WaitDigest uint64 // the Digest of WaitCall, if that is a collective
+
 	Step  Set    // if the caller waits in a step of experts: the members of its group
 	Place uint64 // if Call is a dispatch: equal for dispatches at the same place of the program
 	Needs bool   // the ranks of AskWaiting.Without must stay, as when they are an expert's last holders

@@ -415,6 +415,7 @@ func (p *Caller) code(c *codec) {
 	c.text(&p.Call)
 	c.u64(&p.Digest)
 	c.text(&p.WaitCall)
+	c.u64(&p.WaitDigest)
 	c.bool(&p.Ending)
 	c.set(&p.AnyOf)
 	c.u64(&p.Boundary)

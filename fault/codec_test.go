@@ -41,7 +41,7 @@ func samples() []Msg {
 		nack{h, b, c}, accept{h, b, sampleValue()}, accepted{h, b, []ID{{4, 4}}}, keepAlive{h, b}, commit{sampleValue()},
 		reportBatch{h, sampleReports()}, livenessQuery{h, ID{1, 2}}, livenessReply{h, ID{1, 2}, true},
 		waitQuery{h, 1, 2, 3, SetOf(4)}, waitReply{h, 1, 2, 3, 4, 3, 5, 6, SetOf(0, 1000), true, true, true, 7,
-			Caller{8, true, 9, "barrier", 10, "gather", true, SetOf(2), 11, SetOf(5), 12, true}},
+			Caller{8, true, 9, "barrier", 10, "gather", true, SetOf(2), 11, 13, SetOf(5), 12, true}},
 		forwardedJoin{h, sampleMembers()[0]}, holdRequest{h, 1, SetOf(3)}, boundaryCount{h, 1, 2, true}, holdAt{h, 1, 2}, holdReady{h, 1, 2}, holdRefused{h, 1, []Nonce{{7}}}, holdRelease{h, 1}, gaveUp{h, "alone"},
 		Join{Member{ID: ID{Slot: -1}, Nonce: Nonce{5}, Host: 3, Addr: []byte{0}}, 8},
 		Welcome{ID{3, 2}, sampleView(), []Group{{ID: 1, Slots: SetOf(0, 3), Absent: SetOf(0), Active: SetOf(3), Version: 9, Cut: 40, Failed: "x"}}, 17, []byte("step 5"), SetOf(3, 5), sampleValue()},

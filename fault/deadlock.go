@@ -17,6 +17,8 @@ type waitGraph struct {
 
 	established Set // the ranks in waiters that are not on probation
 	running     Set // the ranks that were asked, and are not in waiters
+
+	contradicted Set // the joiners that wait in the same collective as an established rank, with another call
 }
 
 func newWaitGraph(answers []answer) *waitGraph {
@@ -42,7 +44,38 @@ func newWaitGraph(answers []answer) *waitGraph {
 			g.established.Add(a.rank)
 		}
 	}
+	g.compareCalls(answers)
 	return g
+}
+
+// compareCalls finds the joiners whose calls differ from those of the established ranks among the answers.
+func (g *waitGraph) compareCalls(answers []answer) {
+	models := map[waitfor.Op]uint64{}
+	for _, a := range answers {
+		if !a.onProbation() && a.waitsInKnownCollective() {
+			models[a.waitsIn()] = a.Caller.WaitDigest
+		}
+	}
+	for _, a := range g.waiters {
+		model, known := models[a.waitsIn()]
+		if differs := known && model != a.Caller.WaitDigest; differs && a.onProbation() && a.waitsInKnownCollective() {
+			g.contradicted.Add(a.rank)
+		}
+	}
+}
+
+// findCulprits passes the culprits of a graph to report. If several joiners wait, it first asks all members what
+// they wait in. The established ranks that have arrived can tell which joiner is wrong, but they are not in the
+// graph, because no rank waits for them.
+func (t *tracer) findCulprits(g *waitGraph, report func(Set)) {
+	if joiners := len(g.waiters) - g.established.Len(); joiners < 2 {
+		report(g.culprits())
+		return
+	}
+	t.survey(waitfor.Op{}, t.all, false, func(answers []answer) {
+		g.compareCalls(answers)
+		report(g.culprits())
+	})
 }
 
 // stuck returns those of the given waiters that would wait for ever even if all other ranks were evicted.
@@ -65,7 +98,8 @@ func (g *waitGraph) stuck(ranks Set) Set {
 func (g *waitGraph) culprits() Set { return g.culpritsAgainst(g.established) }
 
 // culpritsAgainst adds the other waiters to the kept ones, one by one, and returns those that cause a deadlock.
-// Those that wait in the same operation as a kept rank come first, and then those that joined earlier.
+// Those that wait in the same operation as a kept rank come first, and then those that joined earlier. Those whose
+// call an established rank contradicts come last.
 func (g *waitGraph) culpritsAgainst(kept Set) (culprits Set) {
 	if !none(g.stuck(kept)) {
 		return Set{}
@@ -82,7 +116,9 @@ func (g *waitGraph) culpritsAgainst(kept Set) (culprits Set) {
 	slices.SortFunc(others, func(a, b answer) int {
 		return cmp.Or(cmp.Compare(company[b.waitsIn()], company[a.waitsIn()]), byAge(a, b))
 	})
-	for _, a := range others {
+	isContradicted := func(a answer) bool { return g.contradicted.Has(a.rank) }
+	last := slices.DeleteFunc(slices.Clone(others), func(a answer) bool { return !isContradicted(a) })
+	for _, a := range append(slices.DeleteFunc(others, isContradicted), last...) {
 		if with := kept.Or(SetOf(a.rank)); none(g.stuck(with)) {
 			kept = with
 		} else {
@@ -122,6 +158,10 @@ func describeCall(call string, op waitfor.Op) string {
 		return call + " in the world's group"
 	}
 	return fmt.Sprintf("%s in group %x", call, op.Group)
+}
+
+func (a *answer) waitsInKnownCollective() bool {
+	return a.Caller.WaitCall != "" && !waitfor.IsMessage(a.WaitSeq)
 }
 
 func (a *answer) hasArrived() bool  { return a.replied && a.reached().At(a.op.Seq) }

@@ -69,9 +69,14 @@ func (w *probationWatch) onGraph(answers []answer) {
 	if !none(g.running) { // a member that is still on its way may show which of several joiners is right
 		settled = settled.And(g.established.Or(SetOf(w.self.Slot)))
 	}
-	if guilty := g.stuck(settled).And(g.culprits()); guilty.Has(w.self.Slot) {
-		w.judge.suspectJoiner(w.self, g.describe(w.self.Slot))
+	if stuck := g.stuck(settled); !stuck.Has(w.self.Slot) {
+		return
 	}
+	w.tracer.findCulprits(g, func(culprits Set) {
+		if culprits.Has(w.self.Slot) {
+			w.judge.suspectJoiner(w.self, g.describe(w.self.Slot))
+		}
+	})
 }
 
 // settled records the waits of a survey, and returns the ranks whose wait has lasted long enough.

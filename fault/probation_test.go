@@ -84,6 +84,39 @@ func TestJoinerIsNotBlamedForADeadlockOfEstablishedRanks(t *testing.T) {
 	require.Contains(t, s.groups.failures[0].Why, "deadlock: rank 1 waits in op 1 of group 5 for rank 2")
 }
 
+// Ranks 0 and 1 have joined, and wait for each other in two groups. An established rank waits in each group. No rank
+// waits for those, but their calls show which joiner is wrong.
+func TestEstablishedCallsDecideBetweenTwoJoiners(t *testing.T) {
+	calling := func(w Waiting, digest uint64) Waiting {
+		w.Caller.WaitCall, w.Caller.WaitDigest = "a call", digest
+		return w
+	}
+	for name, c := range map[string]struct {
+		admitted uint64    // of rank 0; rank 1 has joined in epoch 3
+		digests  [2]uint64 // the established ranks have 7
+		culprit  int
+	}{
+		"the older one is wrong":     {2, [2]uint64{8, 7}, 0},
+		"the older other is wrong":   {4, [2]uint64{7, 8}, 1},
+		"the younger one is wrong":   {4, [2]uint64{8, 7}, 0},
+		"the younger other is wrong": {2, [2]uint64{7, 8}, 1},
+	} {
+		states := []Waiting{
+			calling(waitingIn(1, c.admitted, 1), c.digests[0]), calling(waitingIn(5, 3, 0), c.digests[1]),
+			calling(waitingIn(1, 0, 1), 7), calling(waitingIn(5, 0, 0), 7),
+		}
+		want := map[int]Cause{c.culprit: CauseProbation}
+		s := fixedStates(states...)
+		s.repeat(Overdue{1, 1, SetOf(1)}, s.cfg.AskTimeout)
+		require.Equal(t, want, s.accused(), "%s, at the timeout", name)
+
+		delete(want, 1) // before the timeout, a joiner accuses only itself
+		s = fixedStates(states...)
+		s.repeat(Tick{}, 3*s.patience())
+		require.Equal(t, want, s.accused(), "%s, before the timeout", name)
+	}
+}
+
 func TestMessageInTransitIsNoDeadlock(t *testing.T) {
 	frames, arriving := uint64(0), true
 	s := newScripted(2, func(rank int) (Waiting, bool) {

@@ -340,12 +340,13 @@ func (t *tracer) confirmDeadlock(x *trace) {
 		}
 	}
 	if x.graph != nil {
-		culprits := x.graph.culprits()
-		for _, a := range x.cycle {
-			if culprits.Has(a.rank) {
-				t.judge.suspectJoiner(t.at(a.rank).ID, x.graph.describe(a.rank))
+		t.findCulprits(x.graph, func(culprits Set) {
+			for _, a := range x.cycle {
+				if culprits.Has(a.rank) {
+					t.judge.suspectJoiner(t.at(a.rank).ID, x.graph.describe(a.rank))
+				}
 			}
-		}
+		})
 		return
 	}
 	voting := t.voteOnStep(x.cycle)

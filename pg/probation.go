@@ -117,7 +117,7 @@ func (g *Group) called(seq uint64) (call string, digest, place uint64) {
 // describeWait fills in the fields of c that concern the call in which the program waits.
 func (g *Group) describeWait(seq uint64, c *fault.Caller) {
 	if !waitfor.IsMessage(seq) {
-		c.WaitCall, _, _ = g.called(seq)
+		c.WaitCall, c.WaitDigest, _ = g.called(seq)
 		if g.forEP.needs.Load() != nil {
 			c.Step = g.comm.Current().Active
 		}
