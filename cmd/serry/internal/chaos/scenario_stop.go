@@ -209,7 +209,8 @@ func successAfter(run *history.Run) (n int) {
 	return n
 }
 
-// coordinator stops rank 0 and kills another.
+// coordinator stops rank 0 and kills another. Rank 0 stays stopped for longer than the heartbeat limit of 1 s, after
+// which another rank takes over.
 func coordinator(r *runner, n int) error {
 	type trial struct{ dead, zero *Member }
 	var trials []trial
@@ -223,7 +224,7 @@ func coordinator(r *runner, n int) error {
 		r.w.Stop(zero, false)
 		r.w.Kill(dead)
 		trials = append(trials, trial{dead, zero})
-		err := r.sleep(400 * time.Millisecond)
+		err := r.sleep(1500 * time.Millisecond)
 		r.w.Cont(zero)
 		if err != nil {
 			return err
@@ -246,7 +247,7 @@ func coordinator(r *runner, n int) error {
 	})
 	m := millis(took)
 	r.res.atLeast("trials", float64(n), float64(len(took)), "")
-	r.res.atMost("longest time from the death to the new epoch", 200, m.Max, "ms")
+	r.res.atMost("longest time from the death to the new epoch", 1200, m.Max, "ms")
 	r.res.atMost("evictions of the coordinator", 0, float64(excluded), "")
 	r.res.note("from the death to the new epoch: p50 %.1f ms, p99 %.1f ms", m.P50, m.P99)
 	return err

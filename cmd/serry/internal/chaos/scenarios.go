@@ -28,7 +28,7 @@ func Scenarios() []Scenario {
 		{"stop", "stop a rank for longer than a 500 ms deadline, then resume and replace it", 0, false, 20, halfSecond, stopped},
 		{"midcopy", "stop a rank in mid-copy, replace it, resume it, and check that it corrupts no buffer", 0, true, 20, halfSecond, midCopy},
 		{"reader", "stop a rank while it reads a result, and resume it after the staging buffers were reused", 0, true, 20, halfSecond, reader},
-		{"coordinator", "stop the coordinator while another rank dies", 0, false, 20, func(c *Config) { c.Deadline = 2 * time.Second }, coordinator},
+		{"coordinator", "stop the coordinator while another rank dies", 0, false, 20, func(c *Config) { c.Deadline = 4 * time.Second }, coordinator},
 		{"late", "delay a rank by 250 ms of a 500 ms deadline, with 4 busy loops running", 0, false, 500, halfSecond, late},
 		{"gc", "measure heartbeat delay while callers wait and the garbage collector runs in a loop", 3, false, 1, func(c *Config) { c.Ranks = 3 }, collecting},
 		{"cut", "partition one of 3 hosts from the others, then reconnect it", 3, false, 5, three, cutOne},
