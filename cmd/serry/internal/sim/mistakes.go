@@ -76,7 +76,10 @@ func (w *World) endMistakes(e *pg.Event) {
 		if !e.Active.Has(m.p.slot) {
 			f.Until = int64(w.now)
 		}
-		inGroup := func(q *proc) bool { return !q.dead && slices.Contains(m.ranks, q.slot) }
+		inGroup := func(q *proc) bool {
+			isMember := e.Active.Has(q.slot) && w.incAt(q.slot, e.Epoch) == q.inc // a stopped process outlives its eviction
+			return !q.dead && isMember && slices.Contains(m.ranks, q.slot)
+		}
 		if !slices.ContainsFunc(w.procs[:w.size], inGroup) {
 			w.excuseJoiners(e)
 		}
