@@ -152,6 +152,17 @@ func TestAJoinerThatStartsAfterAnOutageWaits(t *testing.T) {
 	require.Contains(t, l.accuses(), ID{2, 1})
 }
 
+// The machine's clock runs only while it has a deadline. A joiner that has had nothing to do must still grow older.
+func TestAnIdleJoinerEvictsALostHostAtOnce(t *testing.T) {
+	l := newLoneIn(2, 3)
+	l.run(500 * ms)
+	l.step(Waiting{Token: l.tracer.incoming[0].token}) // its probation is over
+	l.run(time.Hour)
+	require.Zero(t, l.timer, "an idle member needs no timer")
+	l.step(Silent{ID{2, 1}})
+	require.Contains(t, l.accuses(), ID{2, 1})
+}
+
 func TestTheWaitForAQuorumEnds(t *testing.T) {
 	silent := []Event{Silent{ID{1, 1}}, Silent{ID{2, 1}}}
 	t.Run("after QuorumTimeout", func(t *testing.T) {

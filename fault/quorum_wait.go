@@ -42,9 +42,13 @@ func (q *quorumWatch) onFaint(faint Set) {
 // onSilent starts a grace period in a joiner, if a member fell silent before the joiner's machine started. An outage may have delayed the
 // joiner's Welcome, and the joiner would otherwise not know that the other members have just been without a quorum.
 func (q *quorumWatch) onSilent() {
-	if q.cfg.View.Epoch > 1 && q.now < q.cfg.HeartbeatLimit {
+	if q.hasJustJoined() {
 		q.startGrace()
 	}
+}
+
+func (q *quorumWatch) hasJustJoined() bool {
+	return q.cfg.View.Epoch > 1 && q.now < q.cfg.HeartbeatLimit
 }
 
 // onOverdue ends the grace period and any wait, because the caller's timeout has expired.
@@ -169,6 +173,9 @@ func (q *quorumWatch) due() Time {
 	}
 	if q.detector.inGrace() {
 		return q.detector.graceUntil
+	}
+	if q.hasJustJoined() {
+		return q.cfg.HeartbeatLimit // without a deadline the clock would stand still (see Machine.longestStep)
 	}
 	return 0
 }
