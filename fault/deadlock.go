@@ -68,14 +68,26 @@ func (g *waitGraph) compareCalls(answers []answer) {
 // they wait in. The established ranks that have arrived can tell which joiner is wrong, but they are not in the
 // graph, because no rank waits for them.
 func (t *tracer) findCulprits(g *waitGraph, report func(Set)) {
-	if joiners := len(g.waiters) - g.established.Len(); joiners < 2 {
-		report(g.culprits())
+	culprits := g.culprits()
+	if joiners := len(g.waiters) - g.established.Len(); joiners < 2 || none(culprits) {
+		report(culprits)
 		return
 	}
 	t.survey(waitfor.Op{}, t.all, false, func(answers []answer) {
 		g.compareCalls(answers)
-		report(g.culprits())
+		report(g.culprits().Minus(g.movedOn(answers)))
 	})
+}
+
+// movedOn returns the waiters that later answers show outside the wait that the graph has for them.
+func (g *waitGraph) movedOn(later []answer) (ranks Set) {
+	for _, before := range g.waiters {
+		i := slices.IndexFunc(later, func(a answer) bool { return a.rank == before.rank })
+		if i >= 0 && later[i].replied && later[i].waitsIn() != before.waitsIn() {
+			ranks.Add(before.rank)
+		}
+	}
+	return ranks
 }
 
 // stuck returns those of the given waiters that would wait for ever even if all other ranks were evicted.

@@ -146,6 +146,7 @@
 //     six AskTimeouts, and the others would not be without it. It does not if a member calls from several threads, if frames of an
 //     awaited message arrive, or if a wait ends by itself. This search finds nobody late.
 //   - If a timeout reveals a cycle, and the established members have none of their own, the joiners that close it are evicted.
+//     If several joiners could be blamed, all members are asked for their calls. One that differs from an established member is chosen.
 //   - If an operation times out that only joiners have called, they are evicted, and not the established members that are idle.
 //
 // # Steps of experts

@@ -117,6 +117,23 @@ func TestEstablishedCallsDecideBetweenTwoJoiners(t *testing.T) {
 	}
 }
 
+// A slow member can delay the comparison of the calls, and the waits may end meanwhile.
+func TestJoinerThatHasGoneOnIsNotEvicted(t *testing.T) {
+	s := fixedStates(Waiting{Caller: Caller{Admitted: 3}}, Waiting{Caller: Caller{Admitted: 2}})
+	waits := func(rank int, admitted uint64) answer {
+		other := 1 - rank
+		return answer{question: question{rank, waitfor.Op{Group: uint64(other + 1), Seq: 1}}, replied: true, waitReply: waitReply{
+			WaitGroup: uint64(rank + 1), WaitSeq: 1, Missing: SetOf(other), Caller: Caller{Admitted: admitted},
+		}}
+	}
+	g := newWaitGraph([]answer{waits(0, 3), waits(1, 2)})
+	require.Equal(t, SetOf(0), g.culprits())
+	var reports []Set
+	s.tracer.findCulprits(g, func(culprits Set) { reports = append(reports, culprits) })
+	s.answer(s.finishStep())
+	require.Equal(t, []Set{{}}, reports)
+}
+
 func TestMessageInTransitIsNoDeadlock(t *testing.T) {
 	frames, arriving := uint64(0), true
 	s := newScripted(2, func(rank int) (Waiting, bool) {
