@@ -164,6 +164,7 @@ func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
 
 // Fail makes the step fail on all ranks with *ErrPoisoned. It waits for the outcome and returns it. That is *ErrPoisoned, which wraps
 // cause on this rank, or the loss of a rank, which takes precedence. If ctx is cancelled, it gives the Buffer up like any other call.
+// The cause may be the step's own error, as Recv has returned it.
 func (h Handle) Fail(ctx context.Context, cause error) error {
 	s, lock, err := h.enter()
 	defer lock.leave()

@@ -229,6 +229,32 @@ func TestRowsThatAreFP8Already(t *testing.T) {
 	})
 }
 
+func TestFailAcceptsTheStepsOwnError(t *testing.T) {
+	cfg := Config{Experts: 2, TopK: 1, Hidden: 1, Replicas: 1}
+	withBuffer(t, 2, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
+		for _, wrap := range []bool{false, true} {
+			h, err := buf.StartDispatch(ctx, []float32{1}, []int32{int32(7 * w.Rank())}, []float32{1})
+			if err != nil {
+				return err
+			}
+			own := h.Recv(ctx)
+			want, cause := own.Error(), own
+			if wrap {
+				cause = fmt.Errorf("layer 3: %w", own)
+			}
+			got := h.Fail(ctx, cause)
+			h.Release()
+			if errors.Unwrap(got) == cause {
+				return errors.New("the error wraps itself")
+			}
+			if got.Error() != want {
+				return fmt.Errorf("Fail returns %q, want %q", got, want)
+			}
+		}
+		return nil
+	})
+}
+
 func TestRoutingIsReusedUntilItIsStale(t *testing.T) {
 	cfg := small(t, 3, 2, Rerun)
 	cfg.Layout = PerRank

@@ -199,6 +199,9 @@ func (s *stepState) collect(ctx context.Context) error {
 // giveUp fails the step for the caller, who will pass no results. Unlike an error that was found in an attempt,
 // that must outlast a loss.
 func (s *stepState) giveUp(err error, reason Reason) {
+	if s.agreedErr != nil && errors.Is(err, s.agreedErr) { // outcome would make that error its own cause
+		return
+	}
 	if s.state == stateStarted && s.errFromTake {
 		s.localErr, s.errFromTake = nil, false
 	}

@@ -84,13 +84,22 @@ func (e *experts) callOn(layer int, h ep.Handle, y ep.Tensor, b ep.Block) error 
 	return e.call(layer, b.Expert, rows, y)
 }
 
-// compute runs this rank's experts. An expert that fails gets each source's rows separately. For those
-// on which it fails again, compute returns an error, by source.
-func (e *experts) compute(layer int, h ep.Handle, y ep.Tensor) (culprits map[int]error) {
+// compute runs this rank's experts, and stops at the first error.
+func (e *experts) compute(layer int, h ep.Handle, y ep.Tensor) error {
 	for _, b := range h.Blocks() {
-		if b.Count == 0 || e.callOn(layer, h, y, b) == nil {
+		if b.Count == 0 {
 			continue
 		}
+		if err := e.callOn(layer, h, y, b); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// computeBySource calls each expert once for each source. It returns the errors, by source.
+func (e *experts) computeBySource(layer int, h ep.Handle, y ep.Tensor) (culprits map[int]error) {
+	for _, b := range h.Blocks() {
 		sources := h.RowSource()[:b.Offset+b.Count]
 		for first, end := b.Offset, b.Offset; first < len(sources); first = end {
 			for end < len(sources) && sources[end] == sources[first] {
@@ -112,6 +121,10 @@ func (e *experts) probe(layer int, list []int) (work []int64, err error) {
 	work = make([]int64, e.Shape.Experts)
 	for _, expert := range list {
 		clear(e.zeros.X.Data) // the last call may have used them as scratch memory
+		clear(e.zeros.Scales)
+		for _, extra := range e.zeros.Extra {
+			clear(extra)
+		}
 		if err = e.call(layer, expert, e.zeros, e.result); err == nil {
 			work[expert] = 1
 		}

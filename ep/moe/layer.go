@@ -13,11 +13,15 @@ type step struct {
 	lane     *lane // nil if this rank has no batch in it
 	handle   ep.Handle
 	err      error         // the outcome, which is the same on all ranks
+	bySource bool          // it has failed once, so the experts get each source's rows separately
 	culprits map[int]error // the error of this rank's experts, by the rank whose rows cause it
 }
 
-// runLayer runs n steps, and repeats each until it succeeds. A batch that is to blame for a failure leaves its
-// step, so the repetitions end. It reports false if an expert has lost all replicas; the batches then keep waiting.
+// runLayer runs n steps, and repeats each until it succeeds. It reports false if an expert has lost all
+// replicas; the batches then keep waiting.
+//
+// An expert that fails may have changed its rows, so it is called again only after a new dispatch. From the
+// second failure of a step on, a batch that is to blame leaves the step, so the repetitions end.
 func (r *rank) runLayer(layer, n int) (covered bool, err error) {
 	var all [overlap]step
 	steps := all[:n]
@@ -36,7 +40,9 @@ func (r *rank) runLayer(layer, n int) (covered bool, err error) {
 			if poisoned && p.Reason == ep.ReasonUncovered {
 				return false, nil
 			}
-			if poisoned {
+			if poisoned && p.Reason == ep.ReasonFailed && !steps[i].bySource {
+				steps[i].bySource = true
+			} else if poisoned {
 				err = r.blame(layer, &steps[i], p)
 			} else if _, lost := errors.AsType[*ep.ErrRerun](steps[i].err); !lost {
 				err = steps[i].err
@@ -94,8 +100,15 @@ func (r *rank) combine(layer int, s *step) error {
 	if err != nil {
 		return s.handle.Fail(r.ctx, err)
 	}
-	s.culprits = r.experts.compute(layer, s.handle, y)
-	if s.culprits != nil {
+	if s.bySource {
+		s.culprits = r.experts.computeBySource(layer, s.handle, y)
+	} else {
+		err = r.experts.compute(layer, s.handle, y)
+	}
+	if err != nil {
+		r.log.Warn("an expert has failed; repeating the step with each source's rows separately", "error", err)
+	}
+	if err != nil || s.culprits != nil {
 		return s.handle.Fail(r.ctx, errors.New("an expert has failed"))
 	}
 	return s.handle.StartCombineTensor(r.ctx, y, nil)

@@ -29,8 +29,9 @@ type Model struct {
 	// Expert computes the rows of one expert into y, which is [rows, Hidden]. weights has what Load has returned, or the
 	// expert's slot of each array. Of rows, X is set, and Scales and Extra if Shape has them. Serve makes one call at a time.
 	//
-	// The result for a row must depend on that row alone. After an error or a panic, Serve finds the batches whose rows
-	// cause it, and only those fail. If this rank's experts also fail on a row of zeros, and other ranks' do not, this rank leaves.
+	// The result for a row must depend on that row alone. Expert may overwrite its rows. After an error or a panic,
+	// Serve dispatches the rows again, and passes each batch's rows separately. Only the batches that fail again
+	// get an error. If this rank's experts also fail on a row of zeros, and other ranks' do not, this rank leaves.
 	Expert func(layer int, weights [][]byte, rows ep.Batch, y ep.Tensor) error
 }
 

@@ -241,6 +241,42 @@ func TestBadBatchesFailAlone(t *testing.T) {
 	require.ErrorContains(t, kept(0, ep.Batch{}, &ep.Output{}), "after its Pass had returned")
 }
 
+// The expert uses its rows as scratch memory before it fails, now and then or on more than a few rows.
+func TestRetriesGetFreshRows(t *testing.T) {
+	for _, fails := range []func(call, rows int) bool{
+		func(call, _ int) bool { return call == 20 },
+		func(_, rows int) bool { return rows > 4*small.TopK }, // more than any one batch has
+	} {
+		var calls, failures atomic.Int64
+		c := newCluster(t, 3, small, pg.Options{}, func(_ int, m *Model) {
+			healthy := m.Expert
+			m.Expert = func(layer int, weights [][]byte, rows ep.Batch, y ep.Tensor) error {
+				x := ep.As[float32](rows.X.Data)
+				defer clear(x)
+				if fails(int(calls.Add(1)), len(x)/hidden) {
+					failures.Add(1)
+					return errors.New("injected")
+				}
+				return healthy(layer, weights, rows, y)
+			}
+		})
+		var waits []func() error
+		for rank := range 3 {
+			in := c.batch(rand.New(rand.NewPCG(uint64(rank), 0)), 4)
+			clear(in.Experts) // three sources share the two replicas of expert 0
+			waits = append(waits, c.begin(rank, func(step Step) (err error) {
+				for err == nil && failures.Load() == 0 {
+					err = c.checked(step, 0, in)
+				}
+				return err
+			}))
+		}
+		for _, wait := range waits {
+			require.NoError(t, wait())
+		}
+	}
+}
+
 func TestBrokenExpertsCostOneRank(t *testing.T) {
 	for _, fail := range []func() error{func() error { return errors.New("injected") }, func() error { panic("injected") }} {
 		var broken atomic.Bool
