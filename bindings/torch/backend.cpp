@@ -184,6 +184,7 @@ c10::intrusive_ptr<Backend> Backend::group(const std::vector<int>& ranks, const 
   check(lib.group_new(handle(), members.data(), static_cast<uint32_t>(ranks.size()), &c, &group, &e), e, state_.get());
   auto info = SERRY_INIT(serry_info);
   info.rank = static_cast<int32_t>(std::find(ranks.begin(), ranks.end(), getRank()) - ranks.begin()), info.ranks = static_cast<int32_t>(ranks.size());
+  info.mode = s.mode == SERRY_DEFAULT_MODE && stopping().continues ? SERRY_CONTINUE : s.mode;
   auto made = c10::intrusive_ptr<Backend>::make(group, world_, store_, info, s, Numbering(members));
   if (group && !s.rejoin && made->info().mode == SERRY_RAISE) made->stopping().started(made->info());
   return made;
@@ -195,7 +196,7 @@ Backend::Backend(serry_group group, std::shared_ptr<World> world, StorePtr store
       ranks_{world_ && group == world_->group ? &world_->ranks : &founders_} {
   options_->group_name = s.name;
   state_->numbering = std::move(numbering);
-  state_->stopping.choice = s.choice;
+  state_->stopping.choice = s.choice, state_->stopping.continues = info.mode == SERRY_CONTINUE;
   if (group) ++world_->groups;
 }
 

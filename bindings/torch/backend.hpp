@@ -167,6 +167,7 @@ class Backend final : public c10d::Backend {
   serry_info info() const; // in torch's numbering
   std::shared_ptr<const serry_error> failure() const;
   Stopping& stopping() { return state_->stopping; }
+  Attendance& attendance() { return state_->attendance; }
   Forgiven& forgiven() { return state_->forgiven; }
   const Settings& settings() const { return settings_; }
   // labels returns the name and the description of the group, for traces.
@@ -174,6 +175,7 @@ class Backend final : public c10d::Backend {
     return {getGroupUid().empty() ? settings_.name : getGroupUid(), getGroupDesc()};
   }
   uint64_t entry() const { return world_ ? world_->entry.load() : 0; } // see World
+  void recount(); // takes note of a new entry
   bool is_subgroup() const;
   int size_now() const { return ranks_; } // that of the world grows
   void keep(at::Tensor mirror) { mirror_ = std::move(mirror); }
@@ -181,7 +183,6 @@ class Backend final : public c10d::Backend {
  private:
   std::string here(const char* what) const; // "serry: all_reduce on rank 1 of 3: "
   serry_group release(); // the handle, which nobody else gets any more; 0 if somebody has it
-  void recount();
   void check_device(c10::Device device) const;
   std::exception_ptr stop(bool collective);
   std::exception_ptr stop(const Call& c);

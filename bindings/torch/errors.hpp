@@ -1,6 +1,7 @@
 // What the library answers, as the exceptions that torch knows.
 #pragma once
 
+#include "attendance.hpp"
 #include "forgiven.hpp"
 #include "library.hpp"
 #include "numbering.hpp"
@@ -30,7 +31,14 @@ struct Failures {
   Numbering numbering; // of the group; errors are translated to torch's ranks
   Stopping stopping;
   Forgiven forgiven;
+  Attendance attendance;
   std::atomic<int> interrupts = 0; // of synchronous collectives
+
+  // need returns what an operation requires, if the library would complete it without a shard.
+  std::optional<Attendance::Need> need(int op, int ranks, int rank) const {
+    if (C10_LIKELY(!stopping.sharded) || !stopping.continues || op >= SERRY_OP_SEND) return std::nullopt;
+    return attendance.need(ranks, numbering.to_library(rank), op);
+  }
 };
 
 // exception is what e means. failures may be null.

@@ -35,8 +35,10 @@ namespace {
 // explanation says why a group stays failed, and what the program can do.
 std::string explanation(const Stopping& stopping) {
   if (!stopping.stops()) return "";
-  return c10::str(". The group stays failed, because ",
-                  stopping.choice == Choice::Stop ? "on_failure is \"stop\"" : "a DeviceMesh uses it and on_failure is not set",
+  const char* why = "a DeviceMesh uses it and on_failure is not set";
+  if (stopping.sharded) why = "a DeviceMesh uses it for shards";
+  if (stopping.choice == Choice::Stop) why = "on_failure is \"stop\"";
+  return c10::str(". The group stays failed, because ", why,
                   ". A sharded model has lost a shard: restart the job, or call serry.shrink() and build the model again, and load a ",
                   "checkpoint. Only if all state is replicated may the survivors go on with serry.resume(group)");
 }

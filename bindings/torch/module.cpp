@@ -143,6 +143,7 @@ py::dict resume(Backend& b, bool discard_messages) {
     const py::gil_scoped_release free;
     Order::drain(b.key());
     check(lib.resume(b.handle(), &now, &e), e);
+    if (b.stopping().continues) b.recount(), b.attendance().resume(now);
     b.stopping().resumed(now.epoch);
     b.forgiven().clear();
     if (discard_messages) check(lib.discard_messages(b.handle(), &e), e);
@@ -307,6 +308,7 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
       .def("group", &Backend::group, NoGil())
       .def("mark_in_mesh", [](Backend& b) { b.stopping().in_mesh = true; })
       .def("mark_sharded", [](Backend& b) { b.stopping().sharded = true; })
+      .def("mark_spans_shards", [](Backend& b) { b.stopping().spans_shards = true; })
       .def("info", info)
       .def("perform_nocolor_split", [](Backend&, const py::object&) {}) // new_group calls it on non-members, which take no part here
       .def("get_error", &Backend::getError) // torch shows it to Python for NCCL alone

@@ -46,6 +46,7 @@ WorkPtr Backend::reconfigure(const c10d::ReconfigureOptions& o) {
   since_ = 0, issued_ = 0, monitored_ = 0; // its members have counted in different worlds
   next->stopping().in_mesh = stopping().in_mesh.load();
   next->stopping().sharded = stopping().sharded.load();
+  next->stopping().spans_shards = stopping().spans_shards.load();
   {
     const std::lock_guard replacing(state_mutex_);
     state_ = next->state_; // the errors of the world before stay with its works

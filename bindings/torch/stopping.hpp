@@ -22,12 +22,17 @@ class Stopping {
   static inline std::atomic<bool> program_handles_losses = false;
 
   std::atomic<Choice> choice = Choice::None;
+  std::atomic<bool> continues = false; // the library repeats its collectives after a loss; see Attendance
   std::atomic<bool> in_mesh = false; // a DeviceMesh uses the group
   std::atomic<bool> sharded = false; // and something is sharded over that mesh
+  std::atomic<bool> spans_shards = false; // it is the default group, and a sharded mesh has all its ranks
 
   // stops is the rule. It is applied when the next operation is issued, because Python evaluates the name in an except clause only after
   // the exception was raised.
-  bool stops() const { return choice == Choice::Stop || (choice == Choice::None && (sharded || (in_mesh && !program_handles_losses))); }
+  bool stops() const {
+    const bool by_default = spans_shards || (in_mesh && !program_handles_losses);
+    return sharded || choice == Choice::Stop || (choice == Choice::None && by_default);
+  }
 
   // has_loss reports whether an operation has failed with a loss from which the program has not resumed.
   bool has_loss() const { return has_loss_.load(std::memory_order_acquire); }

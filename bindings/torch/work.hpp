@@ -189,7 +189,7 @@ class Pending final : public Outcome {
   // group is that of a collective, and zero for a message. Either started or enqueue must follow.
   Pending(int rank, int ranks, c10d::OpType type, const Profiled& p, const Call& c, GroupKey group, std::shared_ptr<GroupState> state)
       : Outcome(rank, ranks, type, p), group(group), state_(std::move(state)), results_(c.results()), held_(c.held()),
-        stream_(c.stream()) {}
+        stream_(c.stream()), need_(state_->need(c.call.op, ranks, rank)) {}
 
   // The memory belongs to the operation until its end, also if nobody wants its outcome.
   ~Pending() override {
@@ -250,6 +250,7 @@ class Pending final : public Outcome {
       if (ordered && exception_) Order::drain(group); // held collectives fail with this one, as they do on ranks that did not hold them
       lib.wait(handle_, 0, nullptr, nullptr); // a callback may have seen it first: from here on it has been returned
     }
+    if (C10_UNLIKELY(need_) && exception_) state_->attendance.raised(*need_);
     if (exception_) std::rethrow_exception(exception_);
     return true;
   }
@@ -407,6 +408,7 @@ class Pending final : public Outcome {
       held.swap(held_), staged.swap(staged_), position.swap(position_);
     }
     std::exception_ptr failed;
+    if (C10_UNLIKELY(need_)) code = state_->attendance.check(*need_, code, r, e);
     if (code != SERRY_OK) failed = serry::exception(e, state_.get());
     else try {
       result_ = r;
@@ -456,6 +458,7 @@ class Pending final : public Outcome {
   const std::vector<at::Tensor> results_;
   std::vector<at::Tensor> held_;
   const std::optional<c10::Stream> stream_; // on which the future completes, for tensors on a GPU
+  const std::optional<Attendance::Need> need_;
   // Of an enqueued operation.
   std::unique_ptr<Call> staged_;
   int interrupts_ = 0; // of the group, when this operation was enqueued

@@ -15,9 +15,10 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 import torch_versions
+from test_transformers import HOW
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.fsdp import fully_shard
-from torch.distributed.tensor import Partial, Replicate, Shard, distribute_tensor, init_device_mesh
+from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distribute_tensor, init_device_mesh
 
 pytestmark = pytest.mark.serry
 
@@ -56,10 +57,106 @@ def handles_losses(rank, what):
 
 @pytest.mark.parametrize(
     ("what", "variable", "result"),
-    [("fsdp", "", "stopped"), ("shard", "", "stopped"), ranks.long("partial", "", "stopped"), ("replicated", "", 2), ("fsdp", "raise", 2)],
+    [
+        ("fsdp", "", "stopped"),
+        ("shard", "", "stopped"),
+        ranks.long("partial", "", "stopped"),
+        ("replicated", "", 2),
+        ("fsdp", "raise", "stopped"),
+        ("fsdp", "continue", "stopped"),
+    ],
 )
-def test_only_a_choice_releases_a_sharded_mesh(what, variable, result):
+def test_nothing_releases_a_sharded_mesh(what, variable, result):
     assert ranks.run(handles_losses, 3, what, dead=[2], env={"SERRY_ON_FAILURE": variable}) == [result, result, None]
+
+
+def shards_beside_own_collectives(rank, flatten):
+    """Rank 3 shares a row of the mesh with rank 2, and a column with rank 1."""
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("column", "row"))
+    own = dist.new_group()
+    if flatten == "before":
+        mesh._flatten()
+    with pytest.warns(UserWarning, match="on_failure does not apply"):
+        parts = DTensor.from_local(torch.ones(1), mesh, [Partial(), Partial()])
+    if flatten == "after":
+        mesh._flatten()
+    assert int(parts.full_tensor()) == 4
+    ranks.die_last(3)
+    assert total(own) == 3
+    for _ in range(2):
+        if flatten:  # torch gives that mesh the default group
+            with pytest.raises(serry.RankLost):
+                total(mesh._flatten().get_group())
+            continue
+        assert total() == 3
+        if rank:
+            with pytest.raises(serry.RankLost, match="stays failed"):
+                total(mesh.get_group(rank - 1))
+
+
+@pytest.mark.parametrize("flatten", [None, "before", "after"])
+def test_other_groups_obey_on_failure(flatten):
+    if flatten and not hasattr(dist.device_mesh.DeviceMesh, "_get_root_mesh"):
+        return  # DTensor does not use flattened meshes in such a torch
+    ranks.run(shards_beside_own_collectives, 4, flatten, dead=[3], env={"SERRY_ON_FAILURE": "continue"})
+
+
+def loses_two_with_collectives_in_flight(rank, folder):
+    distribute_tensor(torch.ones(4), init_device_mesh("cpu", (4,)), [Shard(0)])
+    ranks.die_last(3)
+    works = [dist.all_reduce(torch.ones(1), async_op=True)]
+    if rank == 0:  # it sees the error before it issues the next one, unlike the others
+        with pytest.raises(RuntimeError, match="were lost"):
+            works[0].get_future().wait()
+    works.append(dist.all_reduce(torch.ones(1), async_op=True))
+    for work in works:
+        with pytest.raises(serry.RankLost) as caught:
+            work.wait()
+        assert caught.value.ranks == (3,)
+    pathlib.Path(folder, str(rank)).touch()
+    while len(list(pathlib.Path(folder).iterdir())) < 3:
+        time.sleep(0.01)
+    if rank == 2:
+        die()
+    while rank == 0 and serry.active_ranks()[2]:
+        time.sleep(0.01)
+    for _ in range(rank):  # a stopped group needs no peer to raise
+        with pytest.raises(serry.RankLost):
+            total()
+    assert serry.resume() == [0, 1, 2]
+    with pytest.raises(serry.RankLost) as caught:
+        total()
+    return caught.value.ranks, serry.resume(), total()
+
+
+def test_survivors_stop_alike_under_continue(tmp_path):
+    how = {"dead": [2, 3], "env": {"SERRY_ON_FAILURE": "continue"}}
+    results = ranks.run(loses_two_with_collectives_in_flight, 4, str(tmp_path), **how)
+    assert results[:2] == [((2,), [0, 1], 2)] * 2
+
+
+def answers_with_shards(rank, folder):
+    import moe_models
+    import transformers
+
+    whole, batch = moe_models.make("qwen3_moe"), moe_models.batch(0)
+    if rank == 0:
+        whole.save_pretrained(folder)
+    dist.barrier()
+    config = transformers.DistributedConfig(tp_size=2, ep_size=2)
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder, distributed_config=config)
+    with torch.no_grad():
+        torch.testing.assert_close(model(batch).logits, whole(batch).logits)
+        ranks.die_last(1)
+        for _ in range(2):
+            with pytest.raises(RuntimeError, match="stays failed"):
+                model(batch).logits.sum().item()
+
+
+@pytest.mark.parametrize("mode", ["continue", "raise"])
+def test_transformers_never_answers_without_a_shard(mode, tmp_path):
+    env = {"SERRY_ON_FAILURE": mode, "LOCAL_WORLD_SIZE": "2"}
+    ranks.run(answers_with_shards, 2, str(tmp_path), dead=[1], env=env, **HOW)
 
 
 def saves_half(rank, folder):
@@ -164,6 +261,13 @@ def follows_the_recipe(rank, folder, victim, fatal):
 )
 def test_hsdp_goes_on_without_a_checkpoint(victim, fatal, tmp_path):
     results = ranks.run(follows_the_recipe, 4, str(tmp_path), victim, fatal, dead=[victim])
+    assert [result[0] for result in results if result] == [3] * 3
+
+
+@torch_versions.needs_shrink_group
+@pytest.mark.parametrize("fatal", [15, *map(ranks.long, range(1, 15))])
+def test_hsdp_goes_on_under_raise(fatal, tmp_path):
+    results = ranks.run(follows_the_recipe, 4, str(tmp_path), 3, fatal, dead=[3], env={"SERRY_ON_FAILURE": "raise"})
     assert [result[0] for result in results if result] == [3] * 3
 
 

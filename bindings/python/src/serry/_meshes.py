@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import sys
+import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
 from types import FrameType, ModuleType
@@ -16,6 +17,7 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
+from . import _native
 from ._private import step_aside, world_state
 
 BackendOf = Callable[[Any], Any]
@@ -46,14 +48,41 @@ def _backends(backend_of: BackendOf, mesh: Any) -> list[Any]:
 
 
 def _mark_sharded(backend_of: BackendOf, mesh: Any) -> None:
-    """Marks the groups of a mesh. If it has all ranks, that includes the default group, through which its survivors agree."""
+    """Marks the groups of a mesh. If it has all ranks, its survivors agree through the default group."""
     backends = _backends(backend_of, mesh)
     _sharded[mesh] = _Sharded(tuple(sorted(mesh.mesh.flatten().tolist())) if backends else None)
-    if backends and mesh.size() == dist.get_world_size() and (default := backend_of(None)) is not None:
-        backends.append(default)
+    if not backends:
+        return
+    _count_steps()
+    _stop(backends)
+    _mark_flattened(backend_of, mesh)
+    if mesh.size() == dist.get_world_size() and (default := backend_of(None)) is not None:
+        default.mark_spans_shards()
+
+
+def _mark_flattened(backend_of: BackendOf, mesh: Any) -> None:
+    """Marks the flattened meshes within a sharded one. DTensor uses their groups to merge its collectives."""
+    root = mesh._get_root_mesh() if hasattr(mesh, "_get_root_mesh") else mesh
+    for flat in getattr(root, "_flatten_mapping", {}).values():
+        if set(flat.mesh.flatten().tolist()) <= set(_sharded[mesh].ranks or ()):
+            _stop(_backends(backend_of, flat))
+
+
+def _stop(backends: list[Any]) -> None:
+    """Makes groups stay failed after a loss, whatever the program has chosen."""
     for backend in backends:
         backend.mark_sharded()
-        _count_steps()
+    if any(backend.settings.choice == _native.load().Choice.GO_ON for backend in backends):
+        _warn_of_choice()
+
+
+@functools.cache
+def _warn_of_choice() -> None:
+    warnings.warn(
+        "serry: on_failure does not apply to the groups of a sharded model, which stay failed after a loss. "
+        "For collectives that go on without a lost rank, make another group with new_group",
+        stacklevel=2,
+    )
 
 
 def _called_by_transformers() -> bool:
@@ -88,6 +117,17 @@ def watch_meshes(backend_of: BackendOf, device_mesh: ModuleType) -> None:
     kind.__init__, kind.from_group = marking(kind.__init__), staticmethod(marking(kind.from_group))
     if hasattr(kind, "_unflatten"):  # it makes groups after its constructor
         kind._unflatten = marking(kind._unflatten)
+    if hasattr(kind, "_flatten"):
+        plain_flatten = kind._flatten
+
+        @functools.wraps(plain_flatten)
+        def flatten(*args: Any, **kwargs: Any) -> Any:
+            flat = plain_flatten(*args, **kwargs)
+            for mesh in list(_sharded):
+                _mark_flattened(backend_of, mesh)
+            return flat
+
+        kind._flatten = flatten
 
 
 def watch_tensors(backend_of: BackendOf, api: ModuleType) -> None:
