@@ -27,12 +27,16 @@ type Batch struct {
 	// Renumber, if not empty, is a table in host memory from the ids of this batch to those of the Config, or to -1. The ids of the step's
 	// combine go through it too.
 	Renumber []int32
+	// Owners, if not empty, chooses the replicas for this batch: it has a rank for each expert of the Config, in host
+	// memory. The placement chooses where it has -1 or a lost rank. A rank that does not hold the expert fails
+	// the step with ReasonInput. Each source may choose differently.
+	Owners []int32
 	// Weights is [T, TopK]. It may be nil if the weights are passed to the combine instead. In the layout PerRank the weights travel with
 	// the tokens, and nil means that all are 1.
 	Weights []float32
 	// Extra has one tensor for each size in Config.Extra, of T times that many bytes.
 	Extra [][]byte
-	// Routing, if not nil, replaces Experts. It also supplies the weights if Weights is nil.
+	// Routing, if not nil, replaces Experts and Owners. It also supplies the weights if Weights is nil.
 	Routing *Routing
 	// Invalid, if not nil, reports that the caller cannot supply a valid batch. The step then fails on all ranks with ReasonInput.
 	// With a Buffer from New, their errors include its text. The other fields are not read.
@@ -69,6 +73,7 @@ func (in *Batch) ids() []byte {
 // with *ErrMismatch.
 type Routing struct {
 	experts   []int32
+	owners    []int32
 	weights   []float32
 	active    route.Ranks
 	placement uint64
@@ -101,7 +106,7 @@ func (h Handle) Routing() *Routing {
 		return nil
 	}
 	r := &Routing{experts: slices.Clone(s.out.experts), active: s.active, placement: s.b.plDigest, origin: s.origin, policy: s.b.cfg.Policy}
-	r.detours = s.out.detours
+	r.detours, r.owners = s.out.detours, append([]int32(nil), s.out.owners...)
 	if s.out.reused != nil {
 		r.active = s.out.reused.active
 	}
@@ -198,4 +203,17 @@ func (in *Batch) check(c *Config, needWeights bool) (tokens int, _ *ErrShape) {
 		}
 	}
 	return tokens, nil
+}
+
+// checkOwners returns an error unless each rank in Batch.Owners holds its expert.
+func checkOwners(owners []int32, p *route.Placement) error {
+	if len(owners) != 0 && len(owners) != p.Experts {
+		return fmt.Errorf("ep: owners has %d elements, want one for each of the %d experts", len(owners), p.Experts)
+	}
+	for expert, rank := range owners {
+		if holders := p.Replicas[expert]; rank != -1 && !slices.Contains(holders, int(rank)) {
+			return fmt.Errorf("ep: owners gives expert %d to rank %d, but it is on the ranks %v", expert, rank, holders)
+		}
+	}
+	return nil
 }

@@ -58,6 +58,12 @@ func (b *Buffer) allowDetours(reused *Routing) bool {
 	return false
 }
 
+// avoidsOverflow reports whether a new step is in the pause after an overflow. It must then ignore Batch.Owners
+// too. A receiver takes those rows for detours, so it would have the step repeated for ever.
+func (o *outbound) avoidsOverflow() bool {
+	return !o.detours && o.b.cfg.Placement.Shares != nil && o.b.repeatsOverflows()
+}
+
 func (b *Buffer) warnOfLimit(text string) {
 	if !b.detours.warned {
 		b.detours.warned = true

@@ -127,10 +127,12 @@ func (d *dispatchHalf) accept(in *Batch, needWeights bool, out *Output) {
 		return
 	}
 	if r := in.Routing; r != nil {
-		in.Experts, in.Experts64, in.Renumber = r.experts, nil, nil
+		in.Experts, in.Experts64, in.Renumber, in.Owners = r.experts, nil, nil, r.owners
 		if in.Weights == nil {
 			in.Weights = r.weights
 		}
+	} else if s.out.avoidsOverflow() {
+		in.Owners = nil
 	}
 	tokens, shape := in.check(c, needWeights)
 	s.out.tokens = tokens
@@ -151,7 +153,7 @@ func (d *dispatchHalf) accept(in *Batch, needWeights bool, out *Output) {
 		s.rejectArgument(unfit)
 	} else if tokens > limit {
 		s.setLocalErr(&ErrTooManyTokens{Tokens: tokens, Max: limit}, ReasonTooManyTokens, uint32(tokens), uint32(limit))
-	} else if err := in.Into.check(s.b); err != nil {
+	} else if err := cmp.Or(in.Into.check(s.b), checkOwners(in.Owners, c.Placement)); err != nil {
 		s.setLocalErr(err, ReasonInput, 0, 0)
 	} else {
 		s.setMemoryErr(s.rows.stage(*in, tokens))

@@ -93,6 +93,7 @@ func (p *locations) batch(in *Batch) error {
 	p.rows("the destination of the scales", bytesOf(in.Into.Scales), 4)
 	p.rows("the destination of the counts", bytesOf(in.Into.Counts), 4)
 	p.host("the renumbering of the experts", bytesOf(in.Renumber))
+	p.host("the owners of the experts", bytesOf(in.Owners))
 	p.weightsOnGPU, p.expertsOnGPU = p.routing("weights", bytesOf(in.Weights), 1), p.routing("experts", in.ids(), 1)
 	return p.err
 }

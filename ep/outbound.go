@@ -14,6 +14,7 @@ type outbound struct {
 	tokens   int
 	experts  []int32
 	renumber []int32   // Batch.Renumber
+	owners   []int32   // Batch.Owners
 	weights  []float32 // the weights as the caller passed them
 	weighted bool      // weights has been set
 	reused   *Routing
@@ -34,7 +35,7 @@ type outbound struct {
 
 // copyRouting copies the ids and the weights of a validated batch, which must be on the host.
 func (o *outbound) copyRouting(in *Batch) {
-	o.reused = in.Routing
+	o.reused, o.owners = in.Routing, append(o.owners[:0], in.Owners...)
 	o.copyExperts(in)
 	o.weights, o.weighted = append(o.weights[:0], in.Weights...), len(in.Weights) == len(o.experts)
 	if !o.weighted && o.b.cfg.Layout == PerRank {
@@ -93,6 +94,10 @@ func (o *outbound) route() (reason Reason, a, b uint32, err error) {
 			table = &o.own
 			table.Reset(p, r.active, o.b.rank)
 		}
+	}
+	if len(o.owners) > 0 {
+		o.own.Override(table, o.owners, o.b.routes.active.Or(lost))
+		table = &o.own
 	}
 	if err := o.plan.Build(table, o.tokens, c.TopK, o.experts); err != nil {
 		var id uint32

@@ -73,6 +73,7 @@ func (l *layer) batchOf(b *C.serry_ep_batch, cfg *ep.Config, extra *[ep.MaxExtra
 	}
 	in.Experts, in.Weights = optional[int32](b.experts, tokens*cfg.TopK), optional[float32](b.weights, tokens*cfg.TopK)
 	in.Experts64, in.Renumber = optional[int64](b.experts64, tokens*cfg.TopK), optional[int32](b.renumber, int(min(b.renumber_count, 1<<24)))
+	in.Owners = optional[int32](b.owners, cfg.Experts)
 	if in.Into, err = destinationOf(b.into, cfg); err != nil {
 		return in, err
 	}

@@ -464,8 +464,7 @@ SERRY_API int serry_ep_describe(serry_ep ep, serry_ep_info *info, int32_t *exper
 
 /* serry_ep_count says where a dispatch of experts, [tokens][top_k], would go now: how many tokens to each rank, [ranks], how many
  * choices to each expert, [experts], and 1 where a token goes to a rank, [tokens][ranks]. It is local. */
-SERRY_API int serry_ep_count(serry_ep ep, uint32_t tokens, const int64_t *experts, int32_t *per_rank, int32_t *per_expert, uint8_t *in_rank,
-                             serry_error *error);
+SERRY_API int serry_ep_count(serry_ep ep, uint32_t tokens, const int64_t *experts, int32_t *per_rank, int32_t *per_expert, uint8_t *in_rank, serry_error *error);
 
 /* serry_ep_slot_bytes is the slot_bytes of a group in which no step overflows; 0: a bad config. Deprecated: serry_ep_new needs no sizes. */
 SERRY_API uint64_t serry_ep_slot_bytes(const serry_ep_config *config, uint32_t ranks);
@@ -494,6 +493,7 @@ typedef struct serry_ep_batch {
   uint64_t renumber_count;
   const struct serry_ep_destination *into; /* not NULL: GPU memory for the received rows (serry_gpu.h) */
   uint64_t layer; /* one more than the number of the model's layer (0 to 65534), which the ranks compare; 0: none */
+  const int32_t *owners; /* [experts] on the host, or NULL: which holder computes each expert; -1 or a lost rank: the usual one */
 } serry_ep_batch;
 
 typedef struct serry_ep_block { /* the rows of one expert */

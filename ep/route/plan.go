@@ -41,6 +41,17 @@ func (t *Table) Reset(p *Placement, active Ranks, src int) {
 	}
 }
 
+// Override makes t a copy of usual, in which each expert goes to its element of owners if that is an active
+// rank. Such a rank must hold the expert. usual may be t itself.
+func (t *Table) Override(usual *Table, owners []int32, active Ranks) {
+	t.owner, t.ranks, t.lost = append(t.owner[:0], usual.owner...), usual.ranks, usual.lost
+	for e, rank := range owners {
+		if rank >= 0 && active.Has(int(rank)) {
+			t.owner[e] = rank
+		}
+	}
+}
+
 // Owner returns the rank that computes expert e, or Lost.
 func (t *Table) Owner(e int) int { return int(t.owner[e]) }
 
