@@ -27,7 +27,8 @@ The engines' other routes for clients, such as reranking and audio, pass through
 
 An instance is http://HOST:PORT, dns+http://NAME:PORT for every address of a name, or file:///PATH for the URLs that a
 file lists. Add ?events=PORT&replay=PORT if it publishes KV events, and the same ?group=NAME to the ranks of
-a group that fail together. Selectors find instances among Kubernetes pods.
+a group that fail together. Ranks with the same ?lockstep=NAME get equally many requests. Selectors find
+instances among Kubernetes pods.
 
 With --router, your router or load balancer goes on choosing the engines, and the proxy only continues their streams.
 serry status URL shows whether streams are protected, and serry drill URL proves it.

@@ -112,6 +112,7 @@ func (f *fleet) setRanks(e *engine, numbers []int) {
 			r.header, r.remote = strconv.Itoa(i), remoteFields(e, e.identity[i])
 		}
 		r.instance = f.scheduler.Add(name, e.role)
+		r.instance.Lockstep = e.Lockstep
 		e.ranks, f.ranks[r.instance] = append(e.ranks, r), r
 		if e.Events != 0 && e.role != policy.Decode {
 			f.tasks.Go(func() { kvevents.Subscribe(subscribed, r.publishers(), &eventSink{fleet: f, instance: r.instance}) })

@@ -19,6 +19,7 @@ type Target struct {
 	Events    int // the port of the KV events of data-parallel rank 0
 	Replay    int
 	Group     string // equal for the ranks of one vLLM group, if the source tells groups apart
+	Lockstep  string // equal for ranks that make each step together, as those of serry-vllm serve do
 }
 
 // Source lists the engines that exist now.
@@ -67,7 +68,8 @@ func ParsePort(text string) (int, error) {
 	return int(port), nil
 }
 
-// Parse parses [dns+]http[s]://host:port[/path][?events=PORT&replay=PORT&group=NAME], or file:///path. bootstrap is the bootstrap port, or 0.
+// Parse parses [dns+]http[s]://host:port[/path][?events=PORT&replay=PORT&group=NAME&lockstep=NAME], or file:///path.
+// bootstrap is the bootstrap port, or 0.
 // Errors do not repeat the URL, which may have a password.
 func Parse(text string, bootstrap int) (Source, error) {
 	if strings.HasPrefix(strings.TrimSpace(text), "file:") {
@@ -93,12 +95,13 @@ func Parse(text string, bootstrap int) (Source, error) {
 	if err != nil {
 		return nil, errors.New("want options such as ?events=5557&replay=5558")
 	}
-	t.Group = strings.TrimSpace(options.Get("group"))
+	t.Group, t.Lockstep = strings.TrimSpace(options.Get("group")), strings.TrimSpace(options.Get("lockstep"))
 	options.Del("group")
+	options.Del("lockstep")
 	for name := range options {
 		port := map[string]*int{"events": &t.Events, "replay": &t.Replay}[name]
 		if port == nil {
-			return nil, fmt.Errorf("unknown option %q: want events, replay or group", name)
+			return nil, fmt.Errorf("unknown option %q: want events, replay, group or lockstep", name)
 		}
 		if *port, err = ParsePort(options.Get(name)); err != nil {
 			return nil, fmt.Errorf("%s: %w", name, err)

@@ -20,6 +20,7 @@ func TestParse(t *testing.T) {
 	for text, want := range map[string]Target{
 		" http://a:1/ ":                    {URL: "http://a:1", Host: "a"},
 		"a:1":                              {URL: "http://a:1", Host: "a"},
+		"a:1?lockstep=b":                   {URL: "http://a:1", Host: "a", Lockstep: "b"},
 		"a:1?group=b":                      {URL: "http://a:1", Host: "a", Group: "b"},
 		"HTTPS://a/x/v1/":                  {URL: "https://a/x", Host: "a"},
 		"http://[::1]:1?events=2&replay=3": {URL: "http://[::1]:1", Host: "::1", Events: 2, Replay: 3},
@@ -46,7 +47,7 @@ func TestDNS(t *testing.T) {
 	}
 	targets, err := source.Targets(t.Context())
 	require.NoError(t, err)
-	require.Equal(t, []Target{{"http://10.0.0.1:80", "10.0.0.1", 9, 5, 0, ""}, {"http://[fd00::1]:80", "fd00::1", 9, 5, 0, ""}}, targets)
+	require.Equal(t, []Target{{"http://10.0.0.1:80", "10.0.0.1", 9, 5, 0, "", ""}, {"http://[fd00::1]:80", "fd00::1", 9, 5, 0, "", ""}}, targets)
 	for _, notFound := range []bool{true, false} {
 		addresses, failure = nil, &net.DNSError{IsNotFound: notFound}
 		_, err = source.Targets(t.Context())
@@ -92,7 +93,7 @@ func TestPods(t *testing.T) {
 	write("token", "new\n")
 	targets, err := pods.Targets(t.Context())
 	require.NoError(t, err)
-	require.Equal(t, []Target{{"http://10.0.0.1:1", "10.0.0.1", 2, 3, 4, ""}, {URL: "http://10.0.0.4:8000", Host: "10.0.0.4"}}, targets)
+	require.Equal(t, []Target{{"http://10.0.0.1:1", "10.0.0.1", 2, 3, 4, "", ""}, {URL: "http://10.0.0.4:8000", Host: "10.0.0.4"}}, targets)
 	_, err = cluster.Pods("a=b,c in (d)", "api").Targets(t.Context())
 	require.ErrorContains(t, err, `pod b has no port named "api"`)
 }

@@ -19,7 +19,7 @@ func (s *Scheduler) decodeOptions(now, begin float64, pool []*Instance, tokens i
 	options := make([]DecodeOption, len(pool))
 	for i, in := range pool {
 		size, context := in.batch.during(now, begin, begin)
-		o := DecodeOption{Instance: in.Name, instance: in, Assigned: len(in.batch.stays) + in.Others(), TBT: in.StepModel.Predict(in.batch.step(size+1, context+tokens))}
+		o := DecodeOption{Instance: in.Name, instance: in, Assigned: in.assigned(), TBT: in.StepModel.Predict(in.batch.step(size+1, context+tokens))}
 		o.Score = float64(o.Assigned)
 		// Score by all requests that would overlap with this one, not only by those that run when it starts.
 		if s.cfg.Routing == Conductor && trusted {

@@ -50,6 +50,8 @@ type Instance struct {
 	Weights string // names its version; an instance without one pairs with any
 	Index   *prefix.Index
 
+	Lockstep string // if not empty, it makes each step together with the instances that have the same name here
+
 	PrefillModel, StepModel Model
 
 	queue        prefillQueue

@@ -29,13 +29,16 @@ type Scheduler struct {
 	pool, decodePool []*Instance // scratch
 	matching         []*Instance // scratch
 	stays            []stay      // scratch
+
+	leastLoads map[string]float64 // scratch, by lockstep group
 }
 
 // New returns a scheduler without instances.
 func New(cfg Config) *Scheduler {
 	return &Scheduler{cfg: cfg, store: Instance{Name: "store"}, stored: prefix.NewLRU(cfg.StoreTokens / cfg.Block),
 		prefill: cost.NewModel(prefillFloor), handover: cost.NewModel(prefillFloor), step: cost.NewModel(stepFloor),
-		budget: cfg.Budget * budgetBurst, output: initialOutput, random: rand.New(rand.NewPCG(cfg.Seed, 0))}
+		budget: cfg.Budget * budgetBurst, output: initialOutput, random: rand.New(rand.NewPCG(cfg.Seed, 0)),
+		leastLoads: map[string]float64{}}
 }
 
 // Add adds an instance, which is not ready yet.
@@ -197,7 +200,7 @@ func (s *Scheduler) Route(now float64, r *Request) (Decision, *Ticket) {
 	decoders := s.decodePool
 	if !r.DecodeOnly {
 		d.Prefillers = s.prefillOptions(now, r, output, trustPrefill)
-		d.Prefill = d.Prefillers[s.choose(len(d.Prefillers), func(i int) float64 { return d.Prefillers[i].Score })]
+		d.Prefill = d.Prefillers[s.choosePrefill(d.Prefillers, output)]
 		if in := d.Prefill.instance; in.Role == Plain {
 			decoders = append(decoders[:0], in)
 		} else if in.Weights != "" {
@@ -206,7 +209,7 @@ func (s *Scheduler) Route(now float64, r *Request) (Decision, *Ticket) {
 	}
 	begin := now + d.Prefill.TTFT
 	d.Decoders = s.decodeOptions(now, begin, decoders, r.Tokens, output, trustStep)
-	d.Decode = d.Decoders[s.choose(len(d.Decoders), func(i int) float64 { return d.Decoders[i].Score })]
+	d.Decode = d.Decoders[s.chooseDecode(d.Decoders)]
 
 	if s.cfg.Rejection != Never && trustPrefill && !r.DecodeOnly && !r.Begun {
 		s.checkTTFT(&d)
