@@ -121,6 +121,41 @@ def test_granite_through_a_kill_and_a_replacement(tmp_path):
     assert ranks.run(granite, 3, str(tmp_path), wanted, True, dead=[0, 1], **how)[2] == (wanted[2], 32)
 
 
+def granite_keeps_its_logits(rank, folder, dtype):
+    """Rank 0 dies within a step, and is replaced. Its replacement must get the logits that it had."""
+    import transformers
+
+    name, saved = "ibm-granite/granite-3.1-1b-a400m-instruct", pathlib.Path(folder, f"logits{rank}")
+    model = transformers.AutoModelForCausalLM.from_pretrained(name, dtype=dtype)
+    experts, replacement = serry.transformers.parallelize(model), serry.joined().replacement
+    prompts = torch.randint(1000, 9000, (1 + 2 * rank, 7), generator=torch.Generator().manual_seed(rank))
+
+    def logits():
+        options = {"max_new_tokens": 6, "min_new_tokens": 6, "output_logits": True, "return_dict_in_generate": True}
+        return torch.cat(model.generate(prompts, attention_mask=torch.ones_like(prompts), **options).logits)
+
+    if not replacement:
+        torch.save(logits(), saved)
+    if rank == 0 and not replacement:
+        die_in(experts._state.layers[12], 3)
+    with experts.serving():
+        assert torch.equal(logits(), torch.load(saved))
+        pathlib.Path(folder, f"answered{rank}").touch()
+        while not pathlib.Path(folder, "answered0").exists():
+            assert torch.equal(logits(), torch.load(saved))
+    return len(experts.ranks)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("dtype", "size"), [(torch.bfloat16, 3), (torch.float32, 3), (torch.bfloat16, 2)])
+def test_granite_keeps_its_logits_through_a_kill_and_a_replacement(dtype, size, tmp_path):
+    how = HOW | {"timeout": 1800, "group_timeout": 1800}
+    with ranks.Ranks(granite_keeps_its_logits, size, str(tmp_path), dtype, **how) as r:
+        r.until(lambda: len(list(tmp_path.glob("answered*"))) == size - 1, dead=[0])
+        r.add(granite_keeps_its_logits, 0, str(tmp_path), dtype, SERRY_REJOIN="1")
+        assert r.results(dead=[0])[1:] == [size] * size
+
+
 def reads_lost_experts(rank, folder, change):
     """Each expert has one replica. Ranks 0 and 1 die in turn."""
     import moe_models

@@ -60,8 +60,8 @@ def start(rank, replicas=2):
     experts = serry.transformers.parallelize(model, replicas)
     undisturbed = moe_models.generate(model, rank, 4)[1]
 
-    def answer():
-        assert torch.equal(moe_models.generate(model, rank, 4)[1], undisturbed)
+    def answer(tolerance=0):
+        torch.testing.assert_close(moe_models.generate(model, rank, 4)[1], undisturbed, rtol=0, atol=tolerance)
 
     return model, experts, answer
 
@@ -103,9 +103,11 @@ def test_a_rank_without_memory_for_its_sums_leaves():
 
 def stays(rank):
     model, experts, answer = start(rank)
-    for condition in once(), lambda rows: len(rows) > 2:  # a transient error, and a lack of memory
+    for condition in once(), lambda rows: len(rows) > 5:  # a transient error, and a lack of memory for several prompts
         with failing(experts, condition):
             answer()
+    with failing(experts, lambda rows: len(rows) > 2):  # and for one prompt, whose last bits may then differ
+        answer(tolerance=1e-5)
     for culprits in [0], [1], [2], [0, 2]:
         with failing(experts, is_bad), spoiling(model, rank in culprits), raises_if(rank in culprits):
             answer()

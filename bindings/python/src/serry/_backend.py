@@ -25,7 +25,8 @@ class Options:
     on_failure: Literal["stop", "raise", "continue"] | None = None
     """``"raise"``: when ranks die, an operation fails with :class:`serry.RankLost` on all survivors alike. ``"stop"``: so do all later
     ones, until :func:`serry.resume` or :func:`serry.shrink`. ``"continue"``: it is done over the survivors. None: as in the group that
-    this one is a part of, or as SERRY_ON_FAILURE says; otherwise ``"stop"`` for the groups of a DeviceMesh, and ``"raise"`` for others."""
+    this one is a part of, or as SERRY_ON_FAILURE says; otherwise ``"stop"`` for the groups of a DeviceMesh, and ``"raise"`` for others.
+    The groups of a sharded model always stop."""
     active_ranks: torch.Tensor | None = None
     """int32, [size of the group] or more, in host memory: shows 1 for each active rank and 0 for the others, from now on. It
     changes only inside calls for this group, and is equal on all survivors after a collective."""

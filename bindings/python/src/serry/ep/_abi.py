@@ -83,6 +83,7 @@ class Batch(_Sized):
         ("renumber_count", c_uint64),
         ("into", POINTER(Destination)),
         ("layer", c_uint64),
+        ("owners", POINTER(c_int32)),
     ]
 
 

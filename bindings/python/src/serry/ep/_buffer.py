@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias, cast
 
 import torch
@@ -401,10 +401,12 @@ class Buffer(BufferBase):
         x: torch.Tensor,
         topk_idx: torch.Tensor,
         topk_weights: torch.Tensor | None,
-        experts: Callable[[torch.Tensor, list[int]], torch.Tensor],
+        experts: Callable[[torch.Tensor, Any], torch.Tensor],
         num_experts: int | None = None,
         *,
         layer: int | None = None,
+        by_source: bool = False,
+        owners: Sequence[int] | None = None,
     ) -> tuple[torch.Tensor, Handle]:
         """Dispatches, calls the experts and combines; under the policy "rerun", again whenever a rank is lost.
 
@@ -417,6 +419,10 @@ class Buffer(BufferBase):
                 result for each row, of any width and type that all ranks share. If it raises, the step fails on all ranks.
             layer: the number of the model's layer, from 0 to 65,534. All ranks give one, or none does. A rank whose
                 number differs from the majority's is evicted. Without a majority, the step fails on all ranks.
+            by_source: experts gets a list for each local expert, with its number of rows from each rank of the group.
+                The rows are in that order. A loss changes neither the size nor the contents of such a part.
+            owners: for each expert, the rank whose replica computes it for this rank's tokens. The placement
+                chooses where it has -1 or a lost rank.
 
         Returns:
             [tokens, hidden], and the handle, which reports the missing experts.
@@ -426,22 +432,31 @@ class Buffer(BufferBase):
             ids = _checks.topk_idx(topk_idx, rows.shape[0], rows.device)
             weights = None if topk_weights is None else _checks.weights(topk_weights, *ids.shape, on=rows.device)
             shape = _rows.shape_of(_abi.BY_EXPERT, rows, None, self._experts(num_experts), ids.shape[1], self._renormalise)
+            chosen = None if owners is None else _checks.owners(owners, shape.experts)
             self._channel.layer(shape)
         except ValueError as error:
             self._refuse(error)
         while True:
             with contextlib.suppress(Rerun):
-                return self._run_once(start(self._channel, shape, ids, number, x=pointer(rows)), rows, weights, experts)
+                handle = start(self._channel, shape, ids, number, x=pointer(rows), owners=chosen)
+                return self._run_once(handle, rows, weights, experts, by_source)
 
     def _run_once(
-        self, handle: Handle, rows: torch.Tensor, weights: torch.Tensor | None, experts: Callable[[torch.Tensor, list[int]], torch.Tensor]
+        self,
+        handle: Handle,
+        rows: torch.Tensor,
+        weights: torch.Tensor | None,
+        experts: Callable[[torch.Tensor, Any], torch.Tensor],
+        by_source: bool,
     ) -> tuple[torch.Tensor, Handle]:
         got, step = handle._receive(), handle._step
         received = _rows.received(handle, zero_padding=False)[0]
         if _autograd.wanted(rows):
             received = _autograd.dispatched(handle, rows, None, received, None)[0]
         try:
-            counts = _abi.integers(got.counts, got.local_experts)
+            counts: Any = _abi.integers(got.counts, got.local_experts)
+            if by_source:
+                counts = _rows.counts_by_source(got, counts, self.group_size)
             results = in_span("experts", step.place, lambda: experts(received, counts)) if step.place else experts(received, counts)
         except BaseException as error:
             if is_interrupt(error):

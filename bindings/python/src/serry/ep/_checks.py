@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import array
 import collections
+import ctypes
 import operator
 import weakref
 from collections.abc import Collection, Iterable
@@ -135,6 +137,17 @@ def topk_idx(value: Any, count: int | str, on: torch.device | None = None) -> to
     ids = tensor("topk_idx", value, IDS, count, "top_k", on=on)
     number("the second dimension of topk_idx", ids.shape[1], 1, (1 << 16) - 1)
     return ids if ids.dtype == torch.int64 else ids.long()
+
+
+def owners(value: Any, experts: int) -> ctypes.Array[ctypes.c_int32]:
+    """Returns serry_ep_batch.owners. The library checks that the ranks hold their experts."""
+    try:
+        ranks = array.array("i", value.tolist() if isinstance(value, torch.Tensor) else list(value))
+    except (TypeError, OverflowError) as error:
+        raise ValueError(f"owners must be a list of ranks: {error}") from None
+    if len(ranks) != experts:
+        raise ValueError(f"owners must have a rank or -1 for each of the {experts} experts, but has {len(ranks)}")
+    return (ctypes.c_int32 * experts).from_buffer(ranks)
 
 
 def device(value: Any) -> torch.device | None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import bisect
+import ctypes
 from typing import Any
 
 import torch
@@ -76,6 +78,18 @@ def announced_counts(handle: Handle, local_experts: list[int]) -> list[int]:
     counts = _abi.view(got.extra, torch.int32, (got.rows, shape.experts), step.keep(got.x), shape.device)
     first_rows = sources.diff(prepend=sources.new_full((1,), -1)) != 0
     return list(counts[first_rows][:, local_experts].sum(0).tolist())
+
+
+def counts_by_source(got: _abi.Rows, counts: list[int], ranks: int) -> list[list[int]]:
+    """Returns each local expert's number of rows from each rank. Its rows are sorted by their source."""
+    sources, table, start = memoryview(ctypes.string_at(got.source, 4 * got.rows)).cast("i"), [], 0
+    for count in counts:
+        by_rank, end = [0] * ranks, start + count
+        while start < end:
+            stop = bisect.bisect_right(sources, sources[start], start, end)
+            by_rank[sources[start]], start = stop - start, stop
+        table.append(by_rank)
+    return table
 
 
 def pad(rows: Any, count: int, value: int = 0) -> Any:

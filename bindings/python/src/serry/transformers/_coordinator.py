@@ -9,6 +9,7 @@ import weakref
 from collections.abc import Iterator
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
 from .. import _control
@@ -86,13 +87,16 @@ class Coordinator:
             self.meet(Call(Kind.FILL))
 
     @contextlib.contextmanager
-    def turn(self, own: Call) -> Iterator[dict[int, Call]]:
+    def turn(self, own: Call, ids: torch.Tensor | None = None) -> Iterator[dict[int, Call]]:
         """Is meet, and keeps other threads from starting a round during the block."""
         with self._lock:
-            yield self.meet(own)
+            yield self.meet(own, ids=ids)
 
-    def meet(self, own: Call, admits: bool = True) -> dict[int, Call]:
-        """Takes part in rounds until it is this call's turn. It returns the calls of the last round."""
+    def meet(self, own: Call, admits: bool = True, ids: torch.Tensor | None = None) -> dict[int, Call]:
+        """Takes part in rounds until it is this call's turn. It returns the calls of the last round.
+
+        ids are as for Team.meet.
+        """
         with self._lock:
             if own.kind > Kind.START:
                 self.fill()
@@ -100,7 +104,7 @@ class Coordinator:
             deadline = time.monotonic() + dist.constants.default_pg_timeout.total_seconds()
             while True:
                 own = own._replace(threaded=not is_main and time.monotonic() < deadline)
-                table = self.team.meet(self._complete(own, admits))
+                table = self.team.meet(self._complete(own, admits), ids)
                 calls = {rank: Call(*numbers) for rank, numbers in table.items()}
                 if (awaited := awaited_model(calls.values())) is not None:
                     if awaited != own.model:

@@ -39,8 +39,8 @@ def parallelize(model: Any, replicas: int = 2, *, bit_identical: bool = True) ->
     Args:
         model: a model of transformers whose experts have its common interface, on one device.
         replicas: on how many ranks each expert is. The model survives the loss of one rank fewer at a time.
-        bit_identical: on CPUs, compute each expert in blocks of 16 rows, so that a loss changes no bit of the logits.
-            Decoding is several times faster without that.
+        bit_identical: on CPUs, call each expert once for each rank's rows, so that a loss changes no bit of the logits.
+            Without that, an expert computes the rows of all ranks at once.
     """
     return Experts(model, replicas, bit_identical=bit_identical)
 
@@ -297,7 +297,8 @@ class Experts:
             ):
                 return self._differentiate(call._replace(kind=Kind.DIFFERENTIATE), tokens).view(x.shape)
         while True:
-            with self._coordinator.turn(call):
+            # To read the ids from a GPU would take one more wait for its stream.
+            with self._coordinator.turn(call, tokens[1] if ids.is_cpu else None):
                 if (out := model.infer(call, tokens)) is not None:
                     return out.view(x.shape)
 

@@ -10,10 +10,9 @@ from typing import Any
 
 import torch
 
-from ..ep import in_blocks
+from . import _exact
 from ._adapters import Adapters, watch_wrappers
-
-_BLOCK_ROWS = 16
+from ._retry import Counts
 
 
 class Layer:
@@ -82,33 +81,24 @@ class Layer:
         """Records which experts the rows of the tensors now are."""
         self.held, self.adapters.held, self.module.num_experts = experts, experts, len(experts)
 
-    def compute(
-        self, adapters: int, bit_identical: bool, rows: torch.Tensor, counts: list[int]
-    ) -> torch.Tensor:
-        """Returns the results for rows that are grouped by expert.
+    def compute(self, adapters: int, bit_identical: bool, rows: torch.Tensor, counts: Counts) -> torch.Tensor:
+        """Returns the results for rows that are grouped by expert, and within that by source.
 
-        With bit_identical, on a CPU and without gradients, a row's bits depend on that row alone.
+        With bit_identical, on a CPU and without gradients, the bits of a source's rows depend on no other source.
         """
         if not len(rows):
             return rows
-        exact = bit_identical and rows.is_cpu and not torch.is_grad_enabled()
-        with self.replaced(self.adapters.apply(adapters, counts, exact)):
-            if exact:
-                parts = (
-                    (functools.partial(self._one_expert, i), part)
-                    for i, part in enumerate(rows.split(counts))
-                    if len(part)
-                )
-                return torch.cat([in_blocks(expert, part, _BLOCK_ROWS) for expert, part in parts]).to(
-                    rows.dtype
-                )
-            ids = torch.repeat_interleave(torch.tensor(counts, device=rows.device), output_size=len(rows))
-            return self._forward(rows, ids[:, None], rows.new_ones((len(rows), 1))).to(rows.dtype)
-
-    def _one_expert(self, index: int, rows: torch.Tensor) -> torch.Tensor:
-        return self._plain_forward(
-            rows, torch.full((len(rows), 1), index, device=rows.device), rows.new_ones((len(rows), 1))
-        )
+        exact, totals = bit_identical and rows.is_cpu and not torch.is_grad_enabled(), [*map(sum, counts)]
+        stand_ins = self.adapters.apply(adapters, totals, exact)
+        with self.replaced(stand_ins) if stand_ins else contextlib.nullcontext():
+            if not exact:
+                ids = torch.repeat_interleave(torch.tensor(totals, device=rows.device), output_size=len(rows))
+                return self._forward(rows, ids[:, None], rows.new_ones((len(rows), 1))).to(rows.dtype)
+            expert, results = _exact.experts_of(self.module, self._plain_forward), []
+            used = [index for index, total in enumerate(totals) if total]
+            for index, own in zip(used, rows.split_with_sizes([totals[i] for i in used]), strict=True):
+                results += _exact.by_source(expert(index), own, counts[index])
+            return torch.cat(results).to(rows.dtype)
 
     def _split(self, _: Any, state: dict[str, Any], prefix: str, __: Any) -> None:
         """Gives each expert an entry of its own in state_dict(). Under one name, a checkpoint would take all ranks' tensors for equal."""

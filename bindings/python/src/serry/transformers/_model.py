@@ -11,9 +11,9 @@ import torch
 import torch.distributed as dist
 
 from .._tracing import Group, span
-from ..ep import Buffer, Reason, StepFailed, _errors
+from ..ep import Buffer, Reason, StepFailed, _balance, _errors
 from ..errors import Code, Failure, RankLost, SourceLost
-from ._placement import uncovered
+from ._placement import holders_of, uncovered
 from ._repair import Options, Repairer
 from ._retry import Compute, Retrying
 from ._rounds import Call, Kind, Status
@@ -49,6 +49,7 @@ class Model:
         self.step: tuple[int, tuple[int, ...]] | None = None
         """The epoch and the ranks with which the open step of the training began."""
         self._step_failed = False
+        self._holders: list[list[int]] = []  # of each expert, in the buffer's placement
 
     def status(self) -> int:
         facts = {
@@ -72,6 +73,7 @@ class Model:
             slots = max(map(len, placement.values()))
             held = (placement.get(rank, ()) for rank in range(self._team.size))
             self.buffer.set_placement([[*experts, *[-1] * slots][:slots] for experts in held])
+            self._holders = holders_of(self.state.layers[0].experts, placement)
             # A loss fails one step of the buffer, and that must not be one of the model.
             nothing = self._no_tokens(Call(Kind.INFER, hidden=1, top_k=1, dtype=1))
             with contextlib.suppress(RankLost), torch.no_grad():
@@ -139,7 +141,7 @@ class Model:
         """Runs a layer's step with gradients. A bad batch fails it on all ranks, since they share the update."""
         experts = Retrying(self._experts_for(call))
         try:
-            return self.buffer.run(*tokens, experts, layer=call.layer)[0]
+            return self.buffer.run(*tokens, experts, layer=call.layer, by_source=True)[0]
         except Exception as error:
             if experts.failed or isinstance(error, StepFailed | RankLost):
                 self._remove_broken_ranks(call, error, experts.failed)
@@ -153,7 +155,7 @@ class Model:
         If the step fails although no rank is lost, each rank's tokens get a step of their own. Only a rank whose
         own step fails then raises.
         """
-        own = self._try(call, tokens)
+        own = self._try(call, tokens, self._owners() if len(tokens[0]) else None)
         if not isinstance(own, Exception):
             return own
         try:
@@ -176,7 +178,15 @@ class Model:
         with torch.autocast(self.state.device.type, _DTYPES[call.autocast], enabled=bool(call.autocast)):
             self.infer(call, self._no_tokens(call))
 
-    def _try(self, call: Call, tokens: Tokens) -> torch.Tensor | Exception | None:
+    def _owners(self) -> list[int] | None:
+        """Chooses the replicas from the rows that the last round has counted. All ranks with tokens choose alike."""
+        team = self._team
+        if self.epoch != team.epoch:  # the placement may have lost ranks
+            return None
+        speeds = [100 * (rank in self.repairer.placement) for rank in range(team.size)]
+        return _balance.choose(team.rows(len(self._holders)), self._holders, speeds)
+
+    def _try(self, call: Call, tokens: Tokens, owners: list[int] | None = None) -> torch.Tensor | Exception | None:
         """Returns a step's result, or an error that a batch may have caused, or None after a loss.
 
         All survivors get the same of these three.
@@ -184,7 +194,7 @@ class Model:
         experts = Retrying(self._experts_for(call))
         try:
             with torch.no_grad():
-                return self.buffer.run(*tokens, experts, layer=call.layer)[0]
+                return self.buffer.run(*tokens, experts, layer=call.layer, by_source=True, owners=owners)[0]
         except Exception as error:
             if not experts.failed and not isinstance(error, StepFailed | RankLost):
                 if len(self._team.ranks) > 1 and not isinstance(error, dist.DistBackendError):
@@ -229,7 +239,7 @@ class Model:
         try:
             with torch.no_grad():
                 rows = torch.zeros((held, call.hidden), dtype=_DTYPES[call.dtype], device=self.state.device)
-                Retrying(self._experts_for(call))(rows, [1] * held)
+                Retrying(self._experts_for(call))(rows, [[1]] * held)
         except Exception as error:
             if _errors.is_interrupt(error):
                 raise

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 
 Holdings = Mapping[int, Sequence[int]]
@@ -47,18 +48,24 @@ def place(experts: int, size: int, replicas: int, hosts: Mapping[int, Hashable])
 
 def copies(have: Holdings, want: Holdings) -> dict[tuple[int, int], list[int]]:
     """Returns the experts to send, by source and destination. Every wanted expert must have a holder."""
-    holders: dict[int, list[int]] = {}
-    for rank, experts in have.items():
-        for expert in experts:
-            holders.setdefault(expert, []).append(rank)
+    sources = holders_of(1 + max(itertools.chain(*have.values()), default=0), have)
     sent, planned = dict.fromkeys(have, 0), dict[tuple[int, int], list[int]]()
     for destination, experts in want.items():
         for expert in experts:
-            if destination not in holders[expert]:
-                source = min(holders[expert], key=sent.__getitem__)
+            if destination not in sources[expert]:
+                source = min(sources[expert], key=sent.__getitem__)
                 sent[source] += 1
                 planned.setdefault((source, destination), []).append(expert)
     return planned
+
+
+def holders_of(experts: int, placement: Holdings) -> list[list[int]]:
+    """Returns the ranks of each expert."""
+    ranks: list[list[int]] = [[] for _ in range(experts)]
+    for rank, held in placement.items():
+        for expert in held:
+            ranks[expert].append(rank)
+    return ranks
 
 
 def uncovered(experts: int, placement: Holdings, ranks: Iterable[int]) -> list[int]:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import torch
 
-from . import _filling, _placement
+from . import _exact, _filling, _placement
 from ._checkpoint import Checkpoint, Rows
 from ._layer import replace_data, stack
 from ._placement import Holdings
@@ -161,6 +161,7 @@ class Repairer:
             team.copy(t, held, plan) if plan else dict(zip(held, t.detach(), strict=False)) for t in tensors
         ]
         changes = list(held) != mine or bool(reread) or any(destination == team.rank for _, destination in plan)
+        changes |= self._options.bit_identical and any(map(_is_misaligned, tensors))
         while changes and tensors:  # one at a time, so that only one tensor exists twice
             tensor = tensors.pop()
             replace_data(tensor, stack(fetched.pop() | reread.pop(tensor, {}), mine, tensor))
@@ -169,6 +170,11 @@ class Repairer:
     def _hold(self, experts: Sequence[int]) -> None:
         for layer in self._state.layers:
             layer.hold(experts)
+
+
+def _is_misaligned(tensor: torch.Tensor) -> bool:
+    """Weights that are mapped from a file can be, and might then give other bits than a copy of them."""
+    return bool(tensor.is_cpu and _exact.is_plain(tensor) and tensor.data_ptr() % _exact.ALIGNMENT)
 
 
 def _is_early(newcomer: _Report, source: _Report) -> bool:

@@ -65,7 +65,8 @@ class Call(NamedTuple):
     @property
     def key(self) -> tuple[int, ...]:
         """Calls with the same key run together."""
-        return self.kind, self.model, self.layer, self.adapters
+        autocast = self.autocast if self.kind == Kind.INFER else 0  # it changes the bits of a replica's results
+        return self.kind, self.model, self.layer, self.adapters, autocast
 
     def describe(self) -> str:
         model = f" (model {self.model + 1} of {self.models})" if self.models > 1 else ""

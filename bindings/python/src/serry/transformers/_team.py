@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
+import numpy
 import torch
 import torch.distributed as dist
 
@@ -16,6 +17,9 @@ from ..errors import ranks_of
 from . import _serial
 
 _numbers = itertools.count()
+
+# All exchanges of a round must have one size, whatever the models. In a larger model, experts share their counters.
+_COUNTERS = 512
 
 
 class Interrupted(Exception):
@@ -31,6 +35,7 @@ class Team:
         self.epoch, self.ranks = 0, tuple(range(self.size))
         """As the newest exchange has shown them, so they are equal on all survivors."""
         self._world, self.has_left = world, False
+        self._counters = numpy.zeros(_COUNTERS, numpy.int64)
 
     def leave(self) -> None:
         """Takes this rank out of the world after an error, so that the others go on at once."""
@@ -40,11 +45,27 @@ class Team:
         except RuntimeError:  # a step is in flight, or the membership has ended
             self._world.abort()
 
-    def meet(self, numbers: Sequence[int]) -> dict[int, list[int]]:
-        """Returns the numbers of each active rank, and begins a series of exchanges between those ranks."""
-        table, work = _gradients.gather(self.backend, numbers)
-        self.epoch, self.ranks = work.epoch, ranks_of(work.active)
-        return {rank: table[rank] for rank in self.ranks}
+    def meet(self, numbers: Sequence[int], ids: torch.Tensor | None = None) -> dict[int, list[int]]:
+        """Returns the numbers of each active rank, and begins a series of exchanges between those ranks.
+
+        ids are the experts that this rank is about to use, on the CPU. The same exchange counts them for :meth:`rows`.
+        """
+        width = len(numbers)
+        sums = numpy.zeros(_COUNTERS + self.size * width, numpy.int64)  # torch takes several times as long for all this
+        table = sums[_COUNTERS:].reshape(self.size, width)
+        table[self.rank] = numbers
+        if ids is not None:
+            sums[:_COUNTERS] = numpy.bincount(ids.numpy().ravel() % _COUNTERS, minlength=_COUNTERS)
+        work = self.backend.allreduce([torch.from_numpy(sums)], dist.AllreduceOptions())
+        work.wait()
+        self.epoch, self.ranks, self._counters = work.epoch, ranks_of(work.active), sums[:_COUNTERS]
+        found = table.tolist()
+        return {rank: found[rank] for rank in self.ranks}
+
+    def rows(self, experts: int) -> list[int]:
+        """Returns about how many rows the ranks had for each expert at the last :meth:`meet`."""
+        counters: list[int] = self._counters[:experts].tolist()
+        return counters if experts <= _COUNTERS else [counters[e % _COUNTERS] for e in range(experts)]
 
     def check(self, work: Any) -> None:
         """Waits for an exchange of the series."""
