@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import test_stored_blocks as blocks
 from rank_kills import FLAGS, STREAMS, TOKENS, distance, kill_in_turn, load
-from servers import CORES, GRANITE, PROMPTS, Launcher, needs_vllm, plain_server, stream
+from servers import CORES, GRANITE, TOPICS, Launcher, needs_vllm, plain_server, stream
 from sessions import processes
 from stores import Pool, generate
 
@@ -54,21 +54,34 @@ def test_pauses_at_kills(tmp_path):
         print(f"pause {pause(answers, kill):.3f} s with no stream on the killed rank; a step before it took {step:.3f} s")
 
 
+def decoding_rate(url, streams, tokens):
+    """Returns the tokens per second while all streams run, and their answers."""
+    prompts = [f"{i}. About {TOPICS[i % len(TOPICS)]}:" for i in range(streams)]
+    with ThreadPoolExecutor(streams) as pool:
+        answers = list(pool.map(lambda prompt: stream(url, prompt, tokens), prompts))
+    begin, end = max(a.times[0] for a in answers), min(a.times[-1] for a in answers)
+    together = [[t for t in a.times if begin <= t <= end] for a in answers]
+    return sum((len(times) - 1) / (times[-1] - times[0]) for times in together), answers
+
+
 def test_speed_and_idle_cpu(tmp_path):
-    """Both deployments run at once and take turns, so that they meet the same host."""
+    """All deployments run at once and take turns, so that they meet the same host."""
     with (
         plain_server(tmp_path / "single", GRANITE, FLAGS, ",".join(CORES)) as (single, _, plain),
+        plain_server(tmp_path / "tp", GRANITE, [*FLAGS, "-tp", "2"], "|".join(CORES)) as (parallel, _, _),
         Launcher(tmp_path / "ranks", GRANITE, "--ranks", 2, *FLAGS) as launcher,
-        ThreadPoolExecutor(8) as pool,
     ):
-        rates, answers = {single: [], launcher.url: []}, {}
-        for _, url in itertools.product(range(4), rates):
-            begin = time.monotonic()
-            answers[url] = list(pool.map(lambda prompt, url=url: stream(url, prompt, TOKENS), PROMPTS))
-            rates[url].append(round(len(PROMPTS) * TOKENS / (time.monotonic() - begin), 1))
-            time.sleep(1.5)  # vLLM spins for a second
-        one, two = (statistics.median(r[1:]) for r in rates.values())
-        publish(plain_rate=one, ranks_rate=two)
+        urls, answers = {"plain": single, "tensor parallelism": parallel, "serry": launcher.url}, {}
+        for streams in 1, 16:
+            rates = {name: [] for name in urls}
+            for _, name in itertools.product(range(6), urls):
+                rate, answers[name] = decoding_rate(urls[name], streams, TOKENS)
+                rates[name].append(rate)
+                time.sleep(1.5)  # vLLM spins for a second
+            publish(streams=streams, **{name: statistics.median(found[1:]) for name, found in rates.items()})
+            difference, share = distance(answers["serry"], answers["plain"])
+            print(f"beside plain vLLM, log-probabilities differ by {difference:.4f}, and {share:.0%} of the tokens are equal")
+            assert difference < 0.05
 
         def cpu():
             return [sum(p[4] for p in processes() if p[2] == group) for group in (plain, launcher.rank(0)["pid"], launcher.rank(1)["pid"])]
@@ -78,9 +91,6 @@ def test_speed_and_idle_cpu(tmp_path):
         time.sleep(30)
         shares = [(b - a) / 30 for a, b in zip(before, cpu(), strict=True)]
         print("idle, of a core: plain vLLM {:.1%}, the ranks {:.1%} and {:.1%}".format(*shares))
-        difference, share = distance(answers[launcher.url], answers[single])
-        print(f"against the single instance, log-probabilities differ by {difference:.4f}, and {share:.0%} of the tokens are equal")
-        assert difference < 0.05
 
 
 def test_the_pause_with_and_without_the_store(tmp_path):

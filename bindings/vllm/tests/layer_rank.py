@@ -1,4 +1,7 @@
-"""One of two ranks, in vLLM's environment: compares the plugin's layer with vLLM's kernel over all experts. Arguments: store, rank."""
+"""One of two ranks, in vLLM's environment: compares the plugin's layer with vLLM's kernel over all experts.
+
+Arguments: store, rank, and "avx2" for vLLM's kernels without AVX-512, which add in another way.
+"""
 
 import functools
 import sys
@@ -9,7 +12,10 @@ import torch
 import torch.distributed as dist
 from serry_vllm import _scratchpad
 from serry_vllm._layer import Layer
-from vllm import _custom_ops as ops
+
+if "avx2" in sys.argv:
+    torch.cpu._is_avx512_supported = torch.cpu._is_amx_tile_supported = lambda: False
+from vllm import _custom_ops as ops  # noqa: E402
 
 EXPERTS, HIDDEN, INNER = 32, 1024, 512  # Granite's
 
@@ -28,6 +34,8 @@ def compare(buffer, dtype, exact):
         for shape in ((2 * INNER, HIDDEN), (HIDDEN, INNER))
     )
     held = buffer.local_experts()
+    slots = torch.randperm(len(held)).tolist()  # as after a repair
+    held = [held[slots.index(slot)] for slot in range(len(held))]
     unrounded = functools.partial(_scratchpad.last_results, w2=w2[held])
     layer = Layer(functools.partial(kernel, isa, w13[held], w2[held]), HIDDEN, 8, dtype, unrounded)
     assert layer.exact == exact
@@ -37,7 +45,7 @@ def compare(buffer, dtype, exact):
         logits, ids = torch.randn(len(x), EXPERTS).topk(top_k)
         weights, ids = logits.softmax(1), ids.int()
         torch.set_num_threads(1)
-        got = layer.step(buffer, x, weights, ids)
+        got = layer.step(buffer, x, weights, ids, slots=slots)
         torch.set_num_threads(2)
         want = kernel(isa, w13, w2, x, weights, ids) if len(x) else x
         tolerance = 0 if exact else 0.01

@@ -50,10 +50,11 @@ def distance(ours, theirs):
     return statistics.mean(differences or [float("inf")]), len(differences) / (len(PROMPTS) * TOKENS)
 
 
-def test_layer_is_bit_identical(tmp_path):
+@pytest.mark.parametrize("kernels", ["best", "avx2"])
+def test_layer_is_bit_identical(tmp_path, kernels):
     env = environment() | {"GLOO_SOCKET_IFNAME": "lo"}
     command = [VENV / "bin/python", pathlib.Path(__file__).with_name("layer_rank.py"), tmp_path / "store"]
-    ranks = [subprocess.Popen([*command, str(rank)], env=env) for rank in range(2)]
+    ranks = [subprocess.Popen([*command, str(rank), kernels], env=env) for rank in range(2)]
     try:
         assert [rank.wait(900) for rank in ranks] == [0, 0]
     finally:

@@ -1,5 +1,7 @@
 """serry-vllm serve with Granite, under kills and beside one plain instance."""
 
+import os
+import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -28,3 +30,18 @@ def test_beside_one_instance(tmp_path):
     with Launcher(tmp_path / "ranks", GRANITE, "--ranks", 2, *FLAGS) as launcher:
         difference, _ = distance(answers(launcher.url), single)
     assert difference < 0.05
+
+
+def test_a_stream_keeps_the_log_probabilities_of_one_instance(tmp_path):
+    """Through a kill and a replacement of another rank. Each stream runs alone, so its own batch never changes."""
+    flags = [*FLAGS, "--no-enable-prefix-caching"]
+    with plain_server(tmp_path / "single", GRANITE, flags, CORES[0]) as (url, _, _):
+        want = stream(url, PROMPTS[2], TOKENS).tokens
+    with Launcher(tmp_path / "ranks", GRANITE, "--ranks", 3, *flags) as launcher:
+        assert stream(launcher.url, PROMPTS[2], TOKENS).tokens == want
+        survivor, pid = launcher.rank(0)["url"], launcher.rank(1)["pid"]
+        assert stream(survivor, PROMPTS[2], TOKENS, begun=lambda: os.kill(pid, signal.SIGKILL)).tokens == want
+        launcher.wait(lambda: not launcher.metric("serry_vllm_missing_replicas"))
+        assert stream(survivor, PROMPTS[2], TOKENS).tokens == want
+        for url in launcher.rank(1, other_than=pid)["url"], survivor:
+            assert stream(url, PROMPTS[2], TOKENS).tokens == want

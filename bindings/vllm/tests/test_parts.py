@@ -3,7 +3,6 @@
 import itertools
 import os
 import pathlib
-import random
 import signal
 import socket
 import subprocess
@@ -12,7 +11,7 @@ import sys
 import pytest
 import torch
 from instances import until
-from serry_vllm import _balance, _check, _command, _hooks, _host, _launcher, _watch
+from serry_vllm import _check, _command, _hooks, _host, _launcher, _watch
 from serry_vllm._fused import FusedCopies
 from serry_vllm._plan import GIB, Allowance, Refused, Shares, cache_bytes, divide_cores, element_bytes
 from serry_vllm._proxy import answers
@@ -27,7 +26,7 @@ def run_ranks(*arguments):
 def test_rounds_wait_for_missing_experts(tmp_path, capfd):
     run_ranks(tmp_path, "120")
     log = capfd.readouterr().err
-    assert "repairing" in log and "incomplete output" not in log  # ep must not take a lost rank's slots for experts
+    assert "repairing" in log and "incomplete output" not in log  # steps wait for them
 
 
 @pytest.mark.long
@@ -48,35 +47,6 @@ def test_shares():
         loads, slots = [len(shares.of(rank, experts)) for rank in range(shares.ranks)], shares.slots(experts)
         assert min(loads) > 0 and max(loads) - min(loads) <= replicas and max(loads) <= slots <= experts
         assert slots * (shares.ranks - 1) >= min(replicas, shares.ranks - 1) * experts
-
-
-@pytest.mark.parametrize(("ranks", "experts", "tokens"), [(2, 32, 1), (2, 32, 8), (3, 32, 8), (4, 128, 512), (8, 256, 64)])
-def test_ranks_finish_together(ranks, experts, tokens):
-    rng, holders = random.Random(0), [Shares(1, ranks, 2).holders(expert) for expert in range(experts)]
-
-    def lateness(counts, chosen):
-        """Returns how much longer the slowest rank takes than the mean."""
-        loads = [sum(_balance.READ_COST + n for n, at in zip(counts, chosen, strict=True) if n and at == rank) for rank in range(ranks)]
-        return max(loads) * ranks / sum(loads) - 1
-
-    fixed = balanced = 0
-    for _ in range(20):
-        popularity, counts = [rng.lognormvariate(0, 0.7) for _ in holders], [0] * experts
-        for expert in rng.choices(range(experts), popularity, k=8 * tokens):
-            counts[expert] += 1
-        chosen = _balance.choose(counts, holders, [100] * ranks)
-        assert all(rank in held for rank, held in zip(chosen, holders, strict=True))
-        fixed += lateness(counts, [held[0] for held in holders])
-        balanced += lateness(counts, chosen)
-    assert balanced < fixed / 3, (balanced, fixed)
-
-
-def test_an_expert_without_a_choice_is_placed_first():
-    assert _balance.choose([1, 1, 1, 1], [[0, 1], [0, 1], [0], [0]], [100, 100]) == [1, 1, 0, 0]
-
-
-def test_a_slow_rank_gets_experts_in_proportion_to_its_speed():
-    assert _balance.choose([3] * 12, [[0, 2]] * 12, [20, 0, 100]).count(0) == 2
 
 
 def test_fused_tensors_are_loaded_by_share():
@@ -236,7 +206,8 @@ def test_world(tmp_path):
         files.write(Report(coverage=coverage))
         world.update(files.read().coverage, set(dead))
         metrics = {line.split()[0]: int(line.split()[1]) for line in world.metrics().splitlines() if line[0] != "#"}
-        return world.instances().split(), metrics["serry_vllm_rank_failures_total"], metrics["serry_vllm_missing_replicas"]
+        urls = world.instances().split("?lockstep=ranks\n")[:-1]
+        return urls, metrics["serry_vllm_rank_failures_total"], metrics["serry_vllm_missing_replicas"]
 
     assert update(Coverage(["a", "b", "c"], 0, 0, 1)) == (["a", "b", "c"], 0, 0)
     assert update(Coverage(["", "b", "c"], 0, 4, 2)) == (["b", "c"], 1, 4)

@@ -2,13 +2,13 @@
 
 That kernel keeps each expert's result in float32, adds a token's weighted results in the order of its choices, and rounds once. Here
 a token goes to each of its ranks once, and the result of each choice comes back in float32. The token's rank then adds them as its
-kernel would.
+kernel would: in the combine, unless the kernel fuses its multiply-adds, which the combine never does.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -29,15 +29,19 @@ class _Arithmetic(NamedTuple):
     truncates: bool = False
     """It rounds to bfloat16 by truncation, as with AVX2."""
 
-    def sum(self, results: torch.Tensor, weights: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-        """From results [tokens, choices, hidden] and weights [tokens, choices] to [tokens, hidden]."""
-        (result, weight), *others = zip(results.unbind(1), weights[:, :, None].unbind(1), strict=True)
+    def sum(self, results: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
+        """From results [tokens, choices, hidden] and weights [tokens, choices] to float32 [tokens, hidden]."""
+        (result, weight), *others = zip(results.unbind(1), weights.unsqueeze(2).unbind(1), strict=True)
         sums = result * weight
         for result, weight in others:
             if self.fused:
                 sums.addcmul_(result, weight)
             else:
                 sums.add_(result * weight)
+        return sums
+
+    def round(self, sums: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+        """It may change sums."""
         if self.truncates:
             sums.view(torch.int32).bitwise_and_(-0x10000)
         return sums.to(dtype)
@@ -70,27 +74,43 @@ class Layer:
         """False if the kernel is not as described above. Each expert's result is then rounded to the model's type before the sum."""
 
     def step(
-        self, buffer: serry.ep.Buffer, x: torch.Tensor, weights: torch.Tensor, ids: torch.Tensor, number: int | None = None
+        self,
+        buffer: serry.ep.Buffer,
+        x: torch.Tensor,
+        weights: torch.Tensor,
+        ids: torch.Tensor,
+        number: int | None = None,
+        slots: Sequence[int] | None = None,
+        owners: Sequence[int] | None = None,
     ) -> torch.Tensor:
-        """Runs the layer, on all ranks together. buffer.local_experts() must be in the order of the kernel's slots."""
-        results, _ = buffer.run(x.to(self._dtype), ids, None, self._local_experts, layer=number)
-        return self._arithmetic.sum(results, weights, x.dtype)
+        """Runs the layer, on all ranks together.
 
-    def _local_experts(self, rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
+        slots has the kernel's slot of each of buffer.local_experts(), unless they are in that order. owners is for Buffer.run.
+        """
+        experts, arithmetic = functools.partial(self._local_experts, slots), self._arithmetic
+        rows, adds_itself = x.to(self._dtype), arithmetic.fused and len(x) > 0
+        out, _ = buffer.run(rows, ids, None if adds_itself else weights, experts, layer=number, owners=owners)
+        return arithmetic.round(arithmetic.sum(out, weights) if adds_itself else out, x.dtype)
+
+    def _local_experts(self, slots: Sequence[int] | None, rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
         if not len(rows):
             return rows.float()
+        held = np.array(range(len(counts)) if slots is None else slots, np.int32)  # torch takes several times as long
         if self._row_multiple == 1:
-            return self._compute(rows, counts)
+            return self._compute(rows, held.repeat(counts))
         padding = -np.array(counts) % self._row_multiple
         places = torch.from_numpy(np.arange(len(rows)) + (padding.cumsum() - padding).repeat(counts))
         padded = rows.new_zeros((len(rows) + int(padding.sum()), self._hidden)).index_copy_(0, places, rows)
-        return self._compute(padded, (padding + counts).tolist())[places]
+        return self._compute(padded, held.repeat(padding + counts))[places]
 
-    def _compute(self, rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
-        slots = torch.from_numpy(np.arange(len(counts), dtype=np.int32).repeat(counts)[:, None])  # torch takes several times as long
-        rounded = self._kernel(rows, _ones(len(rows)), slots)
-        results = self._unrounded(len(rows)) if self.exact else None
-        return rounded.float() if results is None else results
+    def _compute(self, rows: torch.Tensor, slots: np.ndarray) -> torch.Tensor:
+        """Returns the float32 results for rows, given the slot of each."""
+        rounded = self._kernel(rows, _ones(len(rows)), torch.from_numpy(slots[:, None]))
+        if not self.exact or (results := self._unrounded(len(rows))) is None:
+            return rounded.float()
+        if (slots[1:] < slots[:-1]).any():  # a repair fills any free slot, and the results are in the order of slots
+            return results[torch.from_numpy(slots.argsort(kind="stable").argsort())]
+        return results
 
     def _probe(self) -> _Arithmetic | None:
         """Returns how the kernel adds, or None if its sums cannot be reproduced."""
@@ -103,7 +123,8 @@ class Layer:
         if (results := self._unrounded(3)) is None:
             return None
         candidates = (_Arithmetic(fused, truncates) for fused in (False, True) for truncates in (False, True))
-        return next((a for a in candidates if torch.equal(a.sum(results[:, None].expand(-1, 3, -1), weights, x.dtype), want)), None)
+        choices = results[:, None].expand(-1, 3, -1)
+        return next((a for a in candidates if torch.equal(a.round(a.sum(choices, weights), x.dtype), want)), None)
 
 
 @functools.lru_cache(maxsize=256)

@@ -4,8 +4,7 @@ A round admits replacements, puts repaired replicas into service, and agrees on 
 run that layer and the following ones, with their own tokens or without. A step that lacks an expert ends the round; the ranks that
 had tokens ask for the same layer again, and get it once every expert has a live replica.
 
-Before each layer the ranks add up their rows for each expert, and choose its replica from that. So rows are addressed to a slot of a
-rank, and a step that has chosen a lost rank lacks an expert too.
+Before each layer the ranks add up their rows for each expert, and choose its replica from that.
 """
 
 from __future__ import annotations
@@ -20,9 +19,8 @@ import serry
 import serry.ep
 import torch
 import torch.distributed as dist
-from serry.ep import _world
+from serry.ep import _balance, _world
 
-from . import _balance
 from ._layer import Layer
 from ._plan import PAUSE, Shares
 from ._restore import Read, Restorer
@@ -31,28 +29,10 @@ from ._state import Coverage
 _URL_BYTES = 96
 
 
-class _SlotBuffer(serry.ep.Buffer):
-    """Its experts are the slots of all ranks. Those of a lost rank are no missing experts, because other slots have their replicas."""
+class _Buffer(serry.ep.Buffer):
+    """Steps wait for missing experts, so the library must not warn that tokens go without them."""
 
     _quiet = True
-
-
-class _Replicas:
-    """Where the experts of one layer are. held is [ranks, slots], with the expert in each slot or -1."""
-
-    def __init__(self, held: list[list[int]], experts: int, speeds: list[int]) -> None:
-        self._speeds = speeds
-        self._addresses: list[dict[int, int]] = [{} for _ in range(experts)]  # for each expert, from a rank to its slot among all
-        for rank, row in enumerate(held):
-            for slot, expert in enumerate(row):
-                if expert >= 0:
-                    self._addresses[expert][rank] = rank * len(row) + slot
-        self.holders = [list(addresses) for addresses in self._addresses]
-
-    def choose(self, counts: list[int]) -> np.ndarray:
-        """Returns the slot that computes each expert, followed by -1, so that the id -1 stays."""
-        chosen = _balance.choose(counts, self.holders, self._speeds)
-        return np.array([*map(dict.__getitem__, self._addresses, chosen), -1])
 
 
 class Rounds:
@@ -84,11 +64,10 @@ class Rounds:
         self._world, self._shares, self._experts, self._layers, self._url, self._observe = world, shares, experts, layers, url, observe
         self._group, self._timeout = _world.subgroup(world, list(range(shares.ranks)), "rounds", timeout), timeout
         self._slots = shares.slots(experts)
-        self._buffer = _SlotBuffer(self._group, num_experts=shares.ranks * self._slots, on_failure="rerun", strict=True)
-        self._placement = serry.ep.Buffer(self._group, num_experts=experts)  # only for the repair: it moves no rows
+        self._buffer = _Buffer(self._group, num_experts=experts, on_failure="rerun", strict=True)
         self._restorer = Restorer(weights, read, 2 * timeout.total_seconds())
         self._repair = serry.ep.Repair(
-            self._placement,
+            self._buffer,
             weights,
             loaded=shares.of(world.rank(), experts),
             replicas=shares.replicas,
@@ -97,7 +76,8 @@ class Rounds:
             avoid_slow_ranks=True,
             load=self._restorer.load,
         )
-        self._replicas: list[_Replicas] = []  # by layer; empty while experts are missing
+        self._holders: list[list[list[int]]] = []  # by layer and expert; empty while experts are missing
+        self._speeds: list[int] = []
         self._missing: list[tuple[int, int]] = []  # layers and experts
         self._version = 0
         self._vote, self._votes = 0, [0, 0]  # this rank's, and the lowest and highest of the last round
@@ -142,17 +122,17 @@ class Rounds:
 
     def _held(self, index: int) -> list[int]:
         """Returns the expert in each of this rank's slots of a layer, or -1."""
-        by_slot = dict(zip(self._repair.select(index), self._placement.local_experts(), strict=True))
+        by_slot = dict(zip(self._repair.select(index), self._buffer.local_experts(), strict=True))
         return [by_slot.get(slot, -1) for slot in range(self._slots)]
 
     def _step(self, x: torch.Tensor, weights: torch.Tensor, ids: torch.Tensor) -> torch.Tensor | None:
         """Runs the next layer. It returns None, on all ranks, if the step has failed and the round is over."""
-        index, experts = self._next, ids.numpy()
-        counts = torch.from_numpy(np.bincount(experts[experts >= 0], minlength=self._experts))
-        self._group.allreduce([counts]).wait()
-        slots = torch.from_numpy(self._replicas[index].choose(counts.tolist())[experts])
+        index, layer = self._next, self._layers[self._next]
+        counts = np.bincount(ids.numpy().ravel() + 1, minlength=1 + self._experts)[1:]  # without the id -1
+        self._group.allreduce([torch.from_numpy(counts)]).wait()
+        owners = _balance.choose(counts.tolist(), self._holders[index], self._speeds) if len(x) else None
         try:
-            out = self._layers[index].step(self._buffer, x, weights, slots, index)
+            out = layer.step(self._buffer, x, weights, ids, index, self._repair.select(index), owners)
         except serry.ep.StepFailed as error:
             if error.reason != serry.ep.Reason.UNCOVERED and error.rank in (None, self._buffer.rank):
                 raise  # the others go on without this rank
@@ -168,7 +148,7 @@ class Rounds:
         changed, self._version = status.version != self._version, status.version
         self._observe(self._exchange() if changed else None)
         self._restorer.answer(self._missing)
-        if not self._replicas:
+        if not self._holders:
             return False
         least = torch.tensor([wanted, self._vote, -self._vote], dtype=torch.int64)
         self._group.allreduce([least], self._lowest).wait()
@@ -185,9 +165,12 @@ class Rounds:
         self._group.allreduce([sums]).wait()
         urls = [bytes(row).rstrip(b"\0").decode() for row in sums[:, :_URL_BYTES].tolist()]
         held = (sums[:, _URL_BYTES:] - 1).view(ranks, layers, self._slots).transpose(0, 1).tolist()
-        speeds = self._repair.speeds()
-        replicas = [_Replicas(layer, self._experts, speeds) for layer in held]
-        missing = [(index, e) for index, layer in enumerate(replicas) for e, holders in enumerate(layer.holders) if not holders]
-        self._replicas, self._missing = [] if missing else replicas, missing
-        lacking = sum(max(0, self._shares.replicas - len(holders)) for layer in replicas for holders in layer.holders)
+        holders: list[list[list[int]]] = [[[] for _ in range(self._experts)] for _ in held]
+        for by_expert, by_rank in zip(holders, held, strict=True):
+            for rank, slots in enumerate(by_rank):
+                for expert in set(slots) - {-1}:
+                    by_expert[expert].append(rank)
+        missing = [(index, e) for index, layer in enumerate(holders) for e, found in enumerate(layer) if not found]
+        self._holders, self._missing, self._speeds = [] if missing else holders, missing, self._repair.speeds()
+        lacking = sum(max(0, self._shares.replicas - len(found)) for layer in holders for found in layer)
         return Coverage(urls, len(missing), lacking, now, layers)

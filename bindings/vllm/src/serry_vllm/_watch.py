@@ -89,7 +89,9 @@ class World:
 
         A host without a member keeps the other hosts' ranks, whose health the proxy checks itself.
         """
-        return "" if self._coverage and self.missing_experts else "".join(f"{url}\n" for url in sorted(self.urls))
+        if self._coverage and self.missing_experts:
+            return ""
+        return "".join(f"{url}?lockstep=ranks\n" for url in sorted(self.urls))
 
     def metrics(self) -> str:
         """Returns the metrics in Prometheus' text format."""

@@ -16,12 +16,12 @@ class PatchLayer:
 
         compute, base = Layer._compute, pathlib.Path(os.environ["SLOW_FOLDER"], str(os.getpgid(0)))
 
-        def slowly(layer, rows, counts):
+        def slowly(layer, rows, slots):
             with base.with_suffix(".rows").open("ab") as counter:
                 counter.write(bytes(len(rows)))
             if base.with_suffix(".slow").exists():
                 time.sleep(0.02 * len(rows))
-            return compute(layer, rows, counts)
+            return compute(layer, rows, slots)
 
         Layer._compute = slowly
 
