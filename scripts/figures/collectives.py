@@ -149,12 +149,3 @@ def slow_rank(runs: list[Any]) -> Table:
     times = [duration(1e6 * runs[0][f"{state}-ms"]) for state in ("healthy", "slow", "killed")]
     header = ["time until rerouting", "a healthy step", "a rerouted step", "a step without that rank"]
     return [header, [duration(1e9 * runs[0]["s-to-reroute"]), *times]]
-
-
-@benchmark(f"{PYTHON} bindings/python/bench/transformers_padding.py --json")
-def padding(runs: list[Any]) -> Table:
-    table = [["type, tokens", "padded", "not padded"]]
-    for run in runs:
-        label = f"{run['dtype'].removeprefix('torch.')}, {run['tokens']}"
-        table.append([label, duration(1e6 * run["padded_ms"]), duration(1e6 * run["unpadded_ms"])])
-    return table

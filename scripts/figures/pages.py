@@ -41,6 +41,13 @@ def beside_gloo(label: str, link: str) -> list[str]:
     return [label, time, f"{ratio} times gloo's time"]
 
 
+def decoding(label: str) -> list[str]:
+    """The label ends with the number of sequences."""
+    cells = row("granite", f"bfloat16, {label.rpartition(', ')[2]}")
+    gloo, alone = (cells[f"{peer} (ratio)"].split()[0] for peer in ("over gloo", "one process"))
+    return [label, f"{cells['serry']} tokens/s", f"{gloo} over gloo, and {alone} in one process with both cores"]
+
+
 def headlines() -> str:
     kill, host = row("failover", NEXT_STEP), row("scenarios", HOST_CUT_OFF)
     step, remote = row("ep", "128"), row("ep", "128, TCP")
@@ -57,6 +64,8 @@ def headlines() -> str:
     two, four = (row("collectives", f"{ranks} ranks, Go or C, beside MPI") for ranks in (2, 4))
     table = [
         ["case", "result", "for comparison"],
+        decoding("[Granite 1B in transformers](docs/reference/transformers.md#speed), 2 ranks, bfloat16, 1 sequence"),
+        decoding("The same, 16 sequences"),
         [f"{killed}, median", kill["p50"], f"the slowest took {kill['max']}"],
         [repaired, repair["p50"], f"without a fault, steps are up to {calm['p50']} apart"],
         [cut_off, host["longest time"], "1 s of that is the heartbeat limit"],

@@ -1,5 +1,6 @@
 """The benchmarks of the proxy, the engines and the model server."""
 
+import itertools
 import statistics
 from typing import Any
 
@@ -43,16 +44,32 @@ def vllm_store(runs: list[Any]) -> Table:
     return [["context", "with the store", "without it"], [f"{runs[0]['context']:,} tokens", *pauses]]
 
 
-@benchmark(f"{VLLM} -k 'not store'")
-def vllm(runs: list[Any]) -> Table:
-    *kills, rates = runs
+@benchmark(f"{VLLM} -k kills")
+def vllm(kills: list[Any]) -> Table:
     return [
         ["case", "result"],
         ["the pause at each kill", ", ".join(number(kill["pause"]) for kill in kills) + " s"],
         ["a prefill of the lost streams alone", ", ".join(number(kill["prefill"]) for kill in kills) + " s"],
-        ["8 requests on 2 ranks", f"{number(rates['ranks_rate'])} tokens/s"],
-        ["the same on one plain instance", f"{number(rates['plain_rate'])} tokens/s"],
     ]
+
+
+def beside(label: str, run: Any, *peers: str) -> list[str]:
+    """Returns a row with serry's rate, and each peer's with serry's ratio to it."""
+    cells = (f"{number(run[peer])} ({number(run['serry'] / run[peer])})" for peer in peers)
+    return [label, number(run["serry"]), *cells]
+
+
+@benchmark(f"{PYTHON} bindings/python/bench/transformers_speed.py --json", f"{VLLM} -k speed")
+def granite(runs: list[Any]) -> dict[str, Table]:
+    instructions = runs[0]["instructions"]
+    table = [[f"on {instructions}", "serry", "over gloo (ratio)", "one process (ratio)"]]
+    cases = {"1 sequence": "1 sequence", "16 sequences": "16 sequences", "prefill": "a prefill of 512 tokens"}
+    for dtype, (case, label) in itertools.product(("bfloat16", "float32"), cases.items()):
+        table.append(beside(f"{dtype}, {label}", one(runs, dtype=dtype, case=case), "gloo", "one process"))
+    served = [[f"on {instructions}", "serry", "plain vLLM (ratio)", "its tensor parallelism (ratio)"]]
+    for streams, label in (1, "1 stream"), (16, "16 streams"):
+        served.append(beside(label, one(runs, streams=streams), "plain", "tensor parallelism"))
+    return {"main": table, "vllm": served}
 
 
 @benchmark(f"{BENCH} ep --model {GRANITE} --vllm build/vllm --repair --json -")

@@ -40,7 +40,8 @@ var (
 		does("Python interpreter with which serry run starts a .py script or a module. The pip-installed command defaults to its own.")
 	OnFailure = add(oneOf("SERRY_ON_FAILURE", "", "stop", "raise", "continue")).
 			does("What the loss of a rank does in a torch process group whose program passes no on_failure. stop keeps the group failed, " +
-			"raise fails one collective, and continue fails none. If unset, the groups of a DeviceMesh stop, and the others raise.")
+			"raise fails one collective, and continue fails none. If unset, the groups of a DeviceMesh stop, and the others raise. " +
+			"The groups of a sharded model always stop.")
 	Witness = add(text("SERRY_WITNESS", "")).
 		does("URL of an etcd that breaks the tie when exactly half of the ranks are lost: etcd://host:2379,host2:2379. " +
 			"If unset, only the half with the lowest rank can continue. Must be the same on all ranks.")
