@@ -46,7 +46,7 @@ for wheel in dist/serry-"$version"-*.whl; do
 	install -D "$unpacked/serry/serry" "$scratch/$name/bin/serry"
 	install -D "$unpacked/serry/libserry.so.0" "$scratch/$name/lib/libserry.so.0"
 	ln -s libserry.so.0 "$scratch/$name/lib/libserry.so"
-	install -D -m 644 -t "$scratch/$name/include" "$unpacked"/serry/_src/c/*.h
+	install -D -m 644 -t "$scratch/$name/include" "$unpacked"/serry/_src/c/serry*.h
 	install -D -m 644 -t "$scratch/$name/examples" bindings/c/examples/*
 	cp LICENSE THIRD_PARTY_LICENSES "$scratch/$name"
 	tar -czf "dist/$name.tar.gz" --owner 0 --group 0 -C "$scratch" "$name"

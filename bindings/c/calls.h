@@ -11,6 +11,7 @@
 #include "serry_gpu.h"
 #include "serry_kv.h"
 #include "serry_weights.h"
+#include "steps.h"
 
 /* The structs of the header that a function only reads. */
 typedef const serry_config *config_in;

@@ -205,6 +205,12 @@ int serry_ep_combine_if_routed(serry_ep_step step, const void *y, const float *w
   GO(goEPCombine(step, y, weights, experts, started, error));
 }
 
+int serry_steps(serry_steps_call *call, serry_error *error) { GO(goSteps(call, error)); }
+
+void serry_step_forget(serry_ep_step step) {
+  if (!is_forked()) goStepForget(step);
+}
+
 int serry_lanes(int call, uint64_t object, uint64_t *words, void *data, size_t bytes, serry_error *error) {
   GO(goLanes(call, object, words, data, bytes, error));
 }

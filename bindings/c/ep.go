@@ -34,6 +34,7 @@ type layer struct {
 type family struct {
 	mu  sync.Mutex
 	gpu layerGPU
+	order
 
 	// outdated is the placement that a serry_elastic has taken over, while it names replicas that are gone.
 	outdated *route.Placement
@@ -163,7 +164,9 @@ func openLayer(name string, id C.serry_group, config C.ep_config_in, handle *C.s
 	if err != nil {
 		return fail(e, err, g, 0)
 	}
-	*handle = C.serry_ep(handles.add(&layer{g: g, family: new(family), buf: buf}))
+	l := &layer{g: g, family: new(family), buf: buf}
+	l.root = l
+	*handle = C.serry_ep(handles.add(l))
 	if *handle == 0 {
 		return fail(e, errHandles, g, 0)
 	}
@@ -342,7 +345,12 @@ func goEPClose(handle C.serry_ep, e *C.serry_error) (code C.int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	defer l.gpu.endReservations()
-	if err := l.buf.Close(&patience{}); err != nil {
+	err := l.buf.Close(&patience{})
+	for len(l.open) > 0 {
+		l.open[0].err = cmp.Or(l.open[0].err, errDestroyed)
+		l.open[0].end()
+	}
+	if err != nil {
 		return fail(e, err, l.g, 0)
 	}
 	return C.SERRY_OK

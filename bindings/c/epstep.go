@@ -45,13 +45,14 @@ func optional[T, C any](p *C, n int) []T {
 }
 
 // batchOf converts the program's batch, without copying its data. It refuses a missing x or experts on this rank alone. Any other missing
-// input fails the step on all ranks.
-func (l *layer) batchOf(b *C.serry_ep_batch, cfg *ep.Config, extra *[ep.MaxExtra][]byte) (in ep.Batch, err error) {
+// input fails the step on all ranks. A routing that is not nil takes the place of the ids.
+func (l *layer) batchOf(b *C.serry_ep_batch, routing *ep.Routing, cfg *ep.Config, extra *[ep.MaxExtra][]byte) (in ep.Batch, err error) {
 	if b.invalid != nil {
 		return ep.Batch{Invalid: errors.New(C.GoString(b.invalid))}, nil
 	}
-	tokens := int(b.tokens)
-	if tokens > 0 && (b.x == nil && !cfg.CombineOnly || b.experts == nil && b.experts64 == nil && b.routing == 0) {
+	tokens, hasIDs := int(b.tokens), b.experts != nil || b.experts64 != nil || b.routing != 0
+	in.Routing = routing
+	if tokens > 0 && (b.x == nil && !cfg.CombineOnly || !hasIDs && routing == nil) {
 		return in, refuse(C.SERRY_ERR_ARGUMENT, "serry_ep_dispatch: x and experts of %d tokens must be given", b.tokens)
 	}
 	if b.scales != nil && !cfg.FP8 {
@@ -115,15 +116,29 @@ func (l *layer) dispatch(batch C.ep_batch_in, id *C.serry_ep_step, located bool)
 	*id = 0
 	cfg := l.buf.Config()
 	var extra [ep.MaxExtra][]byte
-	in, err := l.batchOf(&b, &cfg, &extra)
+	in, err := l.batchOf(&b, nil, &cfg, &extra)
 	if err != nil {
 		return nil, err
 	}
-	if in.Invalid == nil && l.isOutdated(cfg.Placement) {
+	in.Located = located
+	s, err := l.start(in, b.layer)
+	if err != nil {
+		return nil, err
+	}
+	*id = C.serry_ep_step(handles.add(s))
+	if *id == 0 {
+		s.h.Release()
+		return nil, errHandles
+	}
+	return s, nil
+}
+
+// start starts a step. number is serry_ep_batch.layer.
+func (l *layer) start(in ep.Batch, number C.uint64_t) (*step, error) {
+	if in.Invalid == nil && l.isOutdated(l.buf.Config().Placement) {
 		in = ep.Batch{Invalid: errOutdated}
 	}
-	in.Located = located
-	l.buf.SetLayer(int(min(cmp.Or(b.layer, l.number), math.MaxInt32)) - 1)
+	l.buf.SetLayer(int(min(cmp.Or(number, l.number), math.MaxInt32)) - 1)
 	h, err := l.buf.StartDispatchBatch(l.context(), in)
 	if err != nil {
 		l.g.reflectLocal(lossEpoch(err))
@@ -132,13 +147,7 @@ func (l *layer) dispatch(batch C.ep_batch_in, id *C.serry_ep_step, located bool)
 	if l.observe != nil && in.Routing == nil {
 		l.observe(h.Experts())
 	}
-	s := &step{layer: l, h: h}
-	*id = C.serry_ep_step(handles.add(s))
-	if *id == 0 {
-		h.Release()
-		return nil, errHandles
-	}
-	return s, nil
+	return &step{layer: l, h: h}, nil
 }
 
 // receive waits for the rows of a step, and returns the ranks and the epoch of its dispatch.
@@ -172,13 +181,10 @@ func goEPReceive(id C.serry_ep_step, rows *C.serry_ep_rows, e *C.serry_error) C.
 			return err
 		}
 		s.pins.Unpin()
-		r := C.serry_ep_rows{rows: C.uint32_t(s.h.Rows()), block_count: C.uint32_t(len(s.h.Blocks()))}
-		r.x, r.scales = pinned(s, s.h.XTensor().Data), (*C.float)(pinned(s, s.h.Scales()))
-		for i := range r.extra {
-			r.extra[i] = pinned(s, s.h.Extra(i))
-		}
+		r := C.serry_ep_rows{block_count: C.uint32_t(len(s.h.Blocks()))}
+		s.pointAtRows(&r)
+		s.pointAtChoices(&r)
 		r.counts, r.local_experts = (*C.int32_t)(pinned(s, s.h.Counts())), C.uint64_t(len(s.h.Counts()))
-		r.top_k_experts, r.top_k_weights = (*C.int32_t)(pinned(s, s.h.TopKExperts())), (*C.float)(pinned(s, s.h.TopKWeights()))
 		r.blocks = (*C.serry_ep_block)(pinned(s, s.h.Blocks()))
 		r.expert, r.source = (*C.int32_t)(pinned(s, s.h.RowExpert())), (*C.int32_t)(pinned(s, s.h.RowSource()))
 		r.token, r.choice = (*C.int32_t)(pinned(s, s.h.RowToken())), (*C.int32_t)(pinned(s, s.h.RowChoice()))
@@ -186,6 +192,18 @@ func goEPReceive(id C.serry_ep_step, rows *C.serry_ep_rows, e *C.serry_error) C.
 		write(rows, &r)
 		return nil
 	})
+}
+
+// pointAtRows sets the number of the received rows, and the addresses of their tensors.
+func (s *step) pointAtRows(r *C.serry_ep_rows) {
+	r.rows, r.x, r.scales = C.uint32_t(s.h.Rows()), pinned(s, s.h.XTensor().Data), (*C.float)(pinned(s, s.h.Scales()))
+	for i := range r.extra {
+		r.extra[i] = pinned(s, s.h.Extra(i))
+	}
+}
+
+func (s *step) pointAtChoices(r *C.serry_ep_rows) {
+	r.top_k_experts, r.top_k_weights = (*C.int32_t)(pinned(s, s.h.TopKExperts())), (*C.float)(pinned(s, s.h.TopKWeights()))
 }
 
 // C reads an ep.Block as a serry_ep_block. This declaration fails to compile if their sizes differ.
@@ -338,18 +356,24 @@ func goEPKeepRows(id C.serry_ep_step, rows C.bytes_in, memory *C.serry_ep_memory
 		if err := given("serry_ep_keep_rows", "memory", memory); err != nil {
 			return err
 		}
-		free, err := s.h.Keep(optional[byte]((*C.char)(rows), 1))
-		*memory = 0
-		if err != nil {
-			return asArgument(err)
-		}
-		*memory = C.serry_ep_memory(handles.add(&keptRows{s.g, free}))
-		if *memory == 0 {
-			free()
-			return errHandles
-		}
-		return nil
+		var err error
+		*memory, err = s.keepRows(optional[byte]((*C.char)(rows), 1))
+		return err
 	})
+}
+
+// keepRows returns a handle that keeps some memory of the step.
+func (s *step) keepRows(rows []byte) (C.serry_ep_memory, error) {
+	free, err := s.h.Keep(rows)
+	if err != nil {
+		return 0, asArgument(err)
+	}
+	memory := C.serry_ep_memory(handles.add(&keptRows{s.g, free}))
+	if memory == 0 {
+		free()
+		return 0, errHandles
+	}
+	return memory, nil
 }
 
 //export goEPFreeRows

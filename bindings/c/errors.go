@@ -94,7 +94,7 @@ func codeOf(err error) C.int {
 		return own.code
 	case errors.As(err, &ofEngine):
 		return ofEngine.code
-	case has[*ep.ErrPoisoned](err), errors.Is(err, lanes.ErrFailed):
+	case has[*ep.ErrPoisoned](err), has[*givenUp](err), errors.Is(err, lanes.ErrFailed):
 		return C.SERRY_ERR_STEP
 	case errors.Is(err, gpu.ErrCapture), errors.Is(err, gpu.ErrNoDriver):
 		return C.SERRY_ERR_UNSUPPORTED
@@ -150,7 +150,10 @@ func fail(to *C.serry_error, err error, g *group, op C.uint8_t) C.int {
 	var source *collectives.ErrSourceLost
 	var step *ep.ErrPoisoned
 	var mismatch *ep.ErrMismatch
+	var own *givenUp
 	switch {
+	case errors.As(err, &own):
+		e.peer, e.reason, e.on_all_ranks = C.int32_t(own.rank), C.uint32_t(own.reason), flag(own.everywhere)
 	case errors.As(err, &lost):
 		if inStep := (*ep.RankLost)(nil); errors.As(err, &inStep) { // a step's error may cover several of the group's losses
 			lost = &pg.RankLost{Lost: inStep.Lost, Epoch: inStep.Epoch}

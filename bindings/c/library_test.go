@@ -41,7 +41,7 @@ func TestExports(t *testing.T) {
 
 	var header []byte
 	for _, name := range []string{"serry.h", "serry_elastic.h", "serry_engine.h", "serry_ep_combine.h", "serry_eplb.h", "serry_failures.h",
-		"serry_gpu.h", "serry_kv.h", "serry_weights.h", "mooncake.h", "lanes.h"} {
+		"serry_gpu.h", "serry_kv.h", "serry_weights.h", "mooncake.h", "lanes.h", "steps.h"} {
 		text, err := os.ReadFile(name)
 		require.NoError(t, err)
 		header = append(header, text...)

@@ -21,9 +21,9 @@ class LentMemory {
   }
 
   // tensor returns an ordinary tensor, which record_stream protects, over an allocation that the library still holds.
-  static at::Tensor tensor(uintptr_t address, at::ScalarType dtype, const std::vector<int64_t>& shape) {
+  static at::Tensor tensor(const void* address, at::ScalarType dtype, at::IntArrayRef shape) {
     std::unique_lock lock(mutex_);
-    const auto found = find(reinterpret_cast<void*>(address), /*resized=*/false);
+    const auto found = find(const_cast<void*>(address), /*resized=*/false);
     TORCH_CHECK(found != storages_.end(), "serry: the rows of this step have been released");
     const c10::Storage storage = found->second;
     lock.unlock();

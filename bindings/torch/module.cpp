@@ -1,8 +1,7 @@
 // The Python module _torch: what the package serry is made of. Everything that may wait does so without the GIL.
-#include "allocator.hpp"
 #include "backend.hpp"
 #include "callbacks.hpp"
-#include "profiling.hpp"
+#include "steps_module.hpp"
 #include "store.hpp"
 
 #include <torch/csrc/utils/pybind.h>
@@ -195,20 +194,6 @@ void mirror(Backend& b, const at::Tensor& ranks) {
   b.keep(ranks);
 }
 
-// view returns a tensor over the library's host memory, which keeps owner alive. Its storage can be resized like any other, which lets go of owner.
-at::Tensor view(uintptr_t address, at::ScalarType dtype, const std::vector<int64_t>& shape, py::object owner) {
-  const auto release = [kept = owner.release()](void*) {
-    if (!Py_IsInitialized()) return;
-    const py::gil_scoped_acquire gil;
-    kept.dec_ref();
-  };
-  auto t = at::from_blob(reinterpret_cast<void*>(address), shape, release, at::TensorOptions(dtype).device(c10::kCPU));
-  auto* storage = t.storage().unsafeGetStorageImpl();
-  storage->set_allocator(c10::GetAllocator(c10::kCPU));
-  storage->set_resizable(true);
-  return t;
-}
-
 } // namespace
 
 void add_break(std::function<void()> replay) {
@@ -245,23 +230,8 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
   py::register_exception_translator(translate);
   m.def("start", start);
   m.def("stream_of", [](c10::Device device) { return stream_handle(current_stream(device)); });
-  m.def("capturing", [](c10::Device device) {
-    const GPUWatch watch{device};
-    return capturing(current_stream(device));
-  });
-  m.def("weak", [](const at::Tensor& t) {
-    return t.numel() ? at::from_blob(t.data_ptr(), t.sizes(), t.strides(), [](void*) {}, t.options(), t.device()) : at::empty_like(t);
-  });
-  m.def("view", view);
-  m.def("in_span", [](const std::string& name, const std::string& group, const std::string& description, int rank, int size,
-                      int64_t sequence, const py::function& f) {
-    at::RecordFunction span(at::RecordScope::USER_SCOPE);
-    if (span.isActive()) span.before("serry:" + name);
-    return recorded({name, group, description, rank, size, sequence}, [&]() -> py::object { return f(); });
-  });
   m.def("raise_interruption", raised);
   m.def("allocator", [] { return reinterpret_cast<uintptr_t>(LentMemory::allocator()); });
-  m.def("lent", LentMemory::tensor);
   m.def("program_handles_losses", [] { Stopping::program_handles_losses = true; });
   m.def("abort_all", &World::abort_all, NoGil());
   m.def("leave_all", [](double seconds) {
@@ -341,6 +311,7 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
       .def_property_readonly("ranks", &Backend::size_now)
       .def_property_readonly("replacement", [](const Backend& b) { return b.world()->replacement; })
       .def_property_readonly("entered", [](const Backend& b) { return b.world()->boundary; });
+  bind_steps(m, mask);
 }
 
 } // namespace serry

@@ -332,11 +332,11 @@ def test_create_elastic(meeting):
 def returns_after_a_death(rank, size, call):
     """Rank 2 dies after a call. Rank 1 has returned from it by then, but rank 0 is still inside when it learns of the death."""
     from mooncake.ep import Buffer
-    from serry.ep._channel import Step
+    from mooncake._ep_session import Session
 
     group, store = begin(rank, size)[1], signal()
     b, mask = ref.batch(rank), torch.ones(3, dtype=torch.int32)
-    last_wait = Step.abandon if call == "barrier" else Step.receive
+    report = Session.report
     if call == "group dispatch":
         buffer = sglang_buffer(group)
     else:
@@ -352,15 +352,15 @@ def returns_after_a_death(rank, size, call):
         buffer.query_mask_buffer(mask)
         return mask.tolist()
 
-    def descheduled(step, *args):
-        last_wait(step, *args)
+    def descheduled(session, step, *args):
         store.set("received", "")
         while step.channel.info().active[0] & 0b100:
             time.sleep(0.01)
+        report(session, step, *args)
 
     masked_after_call()
     if rank == 0:
-        setattr(Step, last_wait.__name__, descheduled)
+        Session.report = descheduled
     first = masked_after_call()
     store.set(f"returned {rank}", "")
     if rank == 2:

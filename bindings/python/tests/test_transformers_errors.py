@@ -91,7 +91,7 @@ def test_a_rank_with_broken_experts_leaves(backend):
 def stops_inside_a_step(rank):
     _, experts, answer = start(rank)
     if rank == 0:
-        serry.ep._eager.combine_weighted = lambda *_, **__: fail()
+        serry._native.load().Step.combine = lambda *_, **__: fail()
     with raises_if(rank == 0, torch.OutOfMemoryError):
         answer()
     return experts.ranks

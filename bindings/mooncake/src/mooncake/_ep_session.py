@@ -10,24 +10,27 @@ import contextlib
 import functools
 import re
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import serry
 import torch
 import torch.distributed as dist
+from serry._native import load
 from serry._tracing import hidden
 from serry.ep import _abi, _checks, _eager, _padded, _replay, _world
 from serry.ep._errors import Deadlock, reason
+from serry.ep._handle import empty_tables
 from serry.ep._lane_steps import LaneHandle
 from serry.ep._lanes import Lanes, Link
 from serry.ep._padded import Combined, Dispatched, Hook, PaddedHandle
-from serry.errors import ranks_of
+
+if TYPE_CHECKING:
+    from serry._torch import Batch, Step
 
 Policy = Literal["drop", "fail"]
 OnLoss = Callable[["Session", list[int]], None]
-"""Gets the members that a session has lost, which may be none, when a dispatch or combine has ended."""
+"""Gets the members that a session has lost, if there are any, when a dispatch or combine has ended."""
 
 
 class MasksDiffer(dist.DistBackendError):  # type: ignore[misc]
@@ -53,28 +56,23 @@ class Steps(serry.ep.Buffer):
         return self._borrowed
 
 
-@dataclass(frozen=True)
-class Sizes:
-    """The numbers of a dispatch, as its caller counts them."""
+Sizes = tuple[int, Any, Any]
+"""The numbers of a dispatch, as its caller counts them: the ranks, the experts, and the most tokens."""
 
-    ranks: int
-    experts: int
-    max_tokens: int
 
-    def local_experts(self) -> int:
-        """Returns how many experts each rank has. It raises ValueError."""
-        experts = _checks.number("num_experts", self.experts, 1, _checks.MAX_EXPERTS)
-        if experts % self.ranks:
-            raise ValueError(f"num_experts must be a multiple of the {self.ranks} ranks, but is {experts}")
-        return experts // self.ranks
+def batch_of(x: Any, topk_idx: Any, sizes: Sizes, options: _padded.Options) -> Batch:
+    """Checks the arguments of a dispatch. It raises ValueError."""
+    ranks, experts, limit = sizes
+    local, rest = divmod(_checks.number("num_experts", experts, 1, _checks.MAX_EXPERTS), ranks)
+    if rest:
+        raise ValueError(f"num_experts must be a multiple of the {ranks} ranks, but is {experts}")
+    batch: Batch = load().Batch.padded(x, topk_idx, limit, local, ranks, None, None, True, *options)
+    return batch
 
-    def request(self, x: Any, topk_idx: Any, options: _padded.Options) -> _padded.Request:
-        return _padded.Request(x, topk_idx, self.max_tokens, self.local_experts(), self.ranks, None, options)
 
-    def in_graph(self, x: Any, topk_idx: Any, options: _padded.Options, replay: Callable[..., None]) -> tuple[_padded.Request, Any, Any]:
-        """Checks a captured dispatch. It needs no session: each replay chooses one."""
-        request = self.request(x, topk_idx, options)
-        return request, request.shape(self.experts, False), functools.partial(replay, self.ranks, request.local)
+def capture_dispatch(batch: Batch, replay: Callable[..., None], later: bool) -> Dispatched:
+    """It needs no session: each replay chooses one."""
+    return _replay.capture_dispatch(batch, batch.ranks * batch.local, functools.partial(replay, batch.ranks, batch.local), later)
 
 
 #: Mooncake's own hint is four times as large at DeepSeek's shape. serry allocates the size only for steps in kernels.
@@ -89,8 +87,7 @@ class Session:
         self.buffer = Steps(backend, policy, lanes)
         self.broken = False
         """A step has ended with MasksDiffer."""
-        self._layout: tuple[Any, int, _abi.Renumbering | None] = None, 0, None
-        self._absence: tuple[bytes, list[int]] = b"", []
+        self._layout: tuple[Any, int, bytes] = None, 0, b""
 
     @property
     def link(self) -> Link | None:
@@ -102,101 +99,80 @@ class Session:
         """Takes in the ranks that the world has gained. It waits for nobody, since they may not have a buffer yet."""
         if len(self.members) < self.backend.ranks:
             self.buffer._place(None, 1, None)  # each step compares the placements
-            self.members, self._absence = list(range(self.backend.ranks)), (b"", [])
+            self.members = list(range(self.backend.ranks))
 
-    @contextlib.contextmanager
-    def _watched(self) -> Iterator[None]:
-        try:
-            with explained(self.members[self.buffer.rank], self.members):
-                yield
-        except MasksDiffer:
-            self.broken = True
-            raise
+    def set_timeout(self, seconds: float | None) -> None:
+        if int((seconds or 0) * 1e9) != self.buffer._channel.timeout:  # each half of a step passes one
+            self.buffer.set_timeout(seconds)
 
-    def lost(self) -> list[int]:
-        """Returns the members that the last dispatch or barrier went without. All survivors get the same list."""
-        return self._absent_from(self.buffer._channel.dispatch_ranks)
+    def _differ(self, error: Deadlock) -> MasksDiffer:
+        self.broken = True
+        return _explain(error, self.members[self.buffer.rank], self.members)
+
+    def report(self, step: Step, in_combine: bool, after: OnLoss) -> None:
+        """Reports the members that a half of a step went without. All survivors get the same list."""
+        if absent := step.absent(in_combine):
+            after(self, [self.members[i] for i in absent])
 
     def missing(self) -> int:
         """Returns the members, as bits, that the newest dispatch, combine or join lacked. All living members get the same."""
         _, present = self.buffer._agreed_ranks()
-        return sum(1 << rank for rank in self._absent(ranks_of(present)))
+        return sum(1 << rank for i, rank in enumerate(self.members) if not present >> i & 1)
 
-    def _absent(self, active: tuple[int, ...]) -> list[int]:
-        return [rank for i, rank in enumerate(self.members) if i not in active]
-
-    def _absent_from(self, words: Any) -> list[int]:
-        """Is _absent for a set of the library's. The last answer is kept, because it is needed after each half of a step."""
-        if (active := bytes(words)) != self._absence[0]:
-            self._absence = active, self._absent(ranks_of(_abi.mask(active)))
-        return self._absence[1]
-
-    def _layer(self, ranks: int, local: int) -> tuple[int, _abi.Renumbering | None]:
+    def _layer(self, ranks: int, local: int) -> tuple[int, bytes]:
         """Returns how many experts the members have, and the table from the ids of all ranks' experts to theirs."""
         members = self.members
         if self._layout[0] != (members, ranks, local):
             ids = [members.index(r) * local + i if r in members else -1 for r in range(ranks) for i in range(local)]
-            self._layout = (members, ranks, local), local * len(members), None if len(members) == ranks else _abi.renumbering(ids)
+            self._layout = (members, ranks, local), local * len(members), b"" if len(members) == ranks else _abi.renumbering(ids)
         return self._layout[1:]
 
     def refuse(self, error: ValueError, later: bool, fp8: bool) -> Dispatched:
         """Fails the dispatch that the other ranks are making. It raises, or if later, returns a hook that does."""
-        received, counts, step, event, hook = _eager.refuse(self.buffer._channel, error, later, fp8)
+        received, counts, native, event, hook = _eager.dispatch(self.buffer._channel, _eager.refused(error, fp8), 0, later)
         handle = Handle()
-        handle.session, handle.native = self, step
+        handle.session, handle.native = self, native
         return received, counts, handle, event, hook
 
-    def dispatch(
-        self, x: Any, topk_idx: Any, sizes: Sizes, options: _padded.Options, later: bool, after: OnLoss, fields: int, on_host: Any = None
-    ) -> Dispatched:
-        """Runs an eager dispatch, whose handle has so many fields. on_host is a copy of topk_idx, if the caller has one."""
+    def dispatch(self, x: Any, topk_idx: Any, sizes: Sizes, options: _padded.Options, later: bool, after: OnLoss, fields: int) -> Dispatched:
+        """Runs an eager dispatch, whose handle has so many fields."""
         try:
-            experts, table = self._layer(sizes.ranks, sizes.local_experts())
-            limit = _checks.number("num_max_dispatch_tokens_per_rank", sizes.max_tokens, 1)
-        except ValueError as error:
-            return self.refuse(error, later, options.use_fp8)
-        checked = functools.partial(self.buffer._request, x, topk_idx, limit, experts, sizes.ranks * limit, options)
-        with self._watched():
-            received, counts, step, event, arrive = _eager.dispatch(
-                self.buffer._channel, checked, True, True, options.use_fp8, on_host, renumber=table, renumber_count=len(table or ())
-            )
-        more = sizes.max_tokens, x.shape[-1] if isinstance(x, torch.Tensor) and x.dim() else 0, sizes.experts
-        handle = Handle.of(step, tuple(self.members), sizes.ranks, more[: fields - 2])
-        handle.session = self
+            try:
+                batch = batch_of(x, topk_idx, sizes, options)
+                experts, table = self._layer(sizes[0], batch.local)
+                self.buffer._experts(experts)
+            except ValueError as error:
+                return self.refuse(error, later, options[0])
+            received, counts, native, event, hook = _eager.dispatch(self.buffer._channel, batch, experts, later, table)
+        except Deadlock as error:
+            raise self._differ(error) from error
+        handle = Handle((*empty_tables(native._step, sizes[0]), sizes[2], x.shape[-1], sizes[1])[:fields])
+        handle.session, handle.native, handle.members = self, native, self.members
+        if hook is None:
+            self.report(native._step, False, after)
+        return received, counts, handle, event, hook and functools.partial(self._complete, hook, native._step, False, after)
 
-        def hook() -> None:
-            assert arrive is not None
-            with self._watched():
-                arrive()
-            after(self, self.lost())
+    def combine(self, x: Any, ids: Any, weights: Any, handle: Handle, later: bool, *more: Any, after: OnLoss) -> Combined:
+        """Runs an eager combine. The arguments are those of a Results."""
+        out, event, hook = _eager.combine(self.buffer._channel, x, ids, weights, handle.native, later, *more)
+        if hook is None:
+            self.report(handle.native._step, True, after)
+        return out, event, hook and functools.partial(self._complete, hook, handle.native._step, True, after)
 
-        return received, counts, handle, event, _now_or_later(hook, later)
-
-    def combine(self, results: _padded.Results, after: OnLoss) -> Combined:
-        """Runs an eager combine."""
-        native = results.handle.native
-        out, event, arrive = _eager.combine(self.buffer._channel, results._replace(handle=native, with_hook=True))
-
-        def hook() -> None:
-            assert arrive is not None
-            arrive()
-            after(self, self._absent(native.active_ranks))
-
-        return out, event, _now_or_later(hook, results.with_hook)
+    def _complete(self, hook: Hook, step: Step, in_combine: bool, after: OnLoss) -> None:
+        try:
+            hook()
+        except Deadlock as error:
+            raise self._differ(error) from error
+        self.report(step, in_combine, after)
 
     def replay_dispatch(self, dispatch: _replay.Dispatch, ranks: int, local: int, after: OnLoss) -> None:
-        channel, dispatch.owner = self.buffer._channel, self
+        dispatch.owner = self
         try:
-            dispatch.run(channel, *self._layer(ranks, local))
-        except dist.DistBackendError:
-            with self._watched():
-                raise
-        if lost := self._absent_from(channel.dispatch_ranks):
-            after(self, lost)
-
-    def replay_combine(self, combine: _replay.Combine, after: OnLoss) -> None:
-        if lost := self._absent_from(combine.run().result.active):
-            after(self, lost)
+            step = dispatch.run(self.buffer._channel, *self._layer(ranks, local))
+        except Deadlock as error:
+            raise self._differ(error) from error
+        self.report(step, False, after)
 
 
 @hidden
@@ -214,22 +190,19 @@ def world_of_one() -> Any:
 
 @contextlib.contextmanager
 def explained(rank: int, members: list[int]) -> Iterator[None]:
-    """Explains a deadlock: ranks with different masks wait for each other in the groups of different sessions."""
     try:
         yield
     except Deadlock as error:
-        waiting = sorted({int(r) for r in re.findall(r"rank (\d+)", reason(error))})  # only for the message
-        raise MasksDiffer(
-            f"mooncake.ep: ranks {waiting} wait for each other, most likely because their active_ranks differ; on rank {rank} it selects"
-            f" ranks {members}. Make a new Buffer on all ranks, and pass the same active_ranks on each ({reason(error)})"
-        ) from error
+        raise _explain(error, rank, members) from error
 
 
-def _now_or_later(hook: Hook, later: bool) -> Hook | None:
-    if later:
-        return hook
-    hook()
-    return None
+def _explain(error: Deadlock, rank: int, members: list[int]) -> MasksDiffer:
+    """Explains a deadlock: ranks with different masks wait for each other in the groups of different sessions."""
+    waiting = sorted({int(r) for r in re.findall(r"rank (\d+)", reason(error))})  # only for the message
+    return MasksDiffer(
+        f"mooncake.ep: ranks {waiting} wait for each other, most likely because their active_ranks differ; on rank {rank} it selects"
+        f" ranks {members}. Make a new Buffer on all ranks, and pass the same active_ranks on each ({reason(error)})"
+    )
 
 
 def checked_handle(handle: Any) -> Handle:

@@ -12,12 +12,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from serry import _graphs
+from serry._native import load
 from serry._tracing import public
 from serry.ep import EventOverlap, _checks, _eager, _kernels, _lane_steps, _lanes, _low_latency, _padded, _replay, _world
 from serry.ep._padded import Hook
 from serry.errors import ranks_of
 
-from ._ep_session import Handle, Session, Sizes, checked_handle, combine_buffer, size_hint, world_of_one
+from ._ep_session import Handle, Session, Sizes, batch_of, capture_dispatch, checked_handle, combine_buffer, size_hint, world_of_one
 from ._group import bits
 
 _MAX_RANKS = 1024
@@ -292,8 +293,7 @@ class StoreBuffer:
     def barrier(self) -> None:
         """Waits for the active ranks, and masks those that do not come."""
         session = self._session()
-        session.buffer._agree()
-        self._record(session, session.lost())
+        session.report(session.buffer._agree(), False, self._record)
 
     def dispatch(
         self,
@@ -311,35 +311,29 @@ class StoreBuffer:
     ) -> tuple[Any, torch.Tensor, Handle, EventOverlap, Hook | None]:
         """Returns (recv_x, recv_count, handle, event, hook). num_experts covers at least the active ranks; None is all that can be."""
         stats = cumulative_local_expert_recv_stats, dispatch_wait_recv_cost_stats
-        local, options = self.num_experts_per_rank, _padded.Options(use_fp8, round_scale, use_ue8m0, *stats)
-        experts, limit = self.group_size * local if num_experts is None else num_experts, num_max_dispatch_tokens_per_rank
-
-        def sizes(members: list[int]) -> Sizes:
-            return Sizes(self._ranks_with(experts, members), experts, limit)
-
-        def in_kernels() -> tuple[_padded.Request, _lane_steps.Watch]:
-            return sizes([self.rank]).request(x, topk_idx, options), _lane_steps.Watch()
-
-        def in_graph() -> Any:
+        options, later, limit = (use_fp8, round_scale, use_ue8m0, *stats, None), return_recv_hook, num_max_dispatch_tokens_per_rank
+        sizes = functools.partial(self._sizes, num_experts, limit)
+        if self._lanes is not None and (lanes := self._linked_lanes(x)):
+            results = _lane_steps.dispatch(lanes, lambda: (batch_of(x, topk_idx, sizes([self.rank]), options), _lane_steps.Watch()), later, 4)
+            if results:
+                return results
+        if load().capturing(x):
             self._peers("", ())
-            return sizes([self.rank]).in_graph(x, topk_idx, options, self._replay_dispatch)
+            return capture_dispatch(batch_of(x, topk_idx, sizes([self.rank]), options), self._replay_dispatch, later)
+        session = self._session()
+        try:
+            checked = sizes(session.members)
+        except ValueError as error:
+            return session.refuse(error, later, use_fp8)
+        return session.dispatch(x, topk_idx, checked, options, later, self._record, 4)
 
-        def eagerly() -> _padded.Dispatched:
-            session = self._session()
-            try:
-                checked = sizes(session.members)
-            except ValueError as error:
-                return session.refuse(error, return_recv_hook, use_fp8)
-            return session.dispatch(x, topk_idx, checked, options, return_recv_hook, self._record, 4)
-
-        return _low_latency.dispatch(x, return_recv_hook, self._linked_lanes(x), in_kernels, in_graph, eagerly, fields=4)
-
-    def _ranks_with(self, experts: int, members: list[int]) -> int:
-        """Returns how many ranks have so many experts. It raises ValueError unless those include the members."""
+    def _sizes(self, experts: int | None, limit: int, members: list[int]) -> Sizes:
+        """Finds how many ranks have so many experts. It raises ValueError unless those include the members."""
         local = self.num_experts_per_rank
+        experts = self.group_size * local if experts is None else experts
         if experts not in range((members[-1] + 1) * local, self.group_size * local + 1, local):
             raise ValueError(f"num_experts is {experts}, but ranks {members} are active with {local} experts each")
-        return experts // local
+        return experts // local, experts, limit
 
     def _replay_dispatch(self, ranks: int, local: int, dispatch: _replay.Dispatch) -> None:
         self._follow_lanes()
@@ -368,15 +362,18 @@ class StoreBuffer:
         combine_wait_recv_cost_stats: torch.Tensor | None = None,
     ) -> tuple[torch.Tensor, EventOverlap, Hook | None]:
         """Returns (combined_x, event, hook)."""
-        results = _padded.Results(x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out, combine_wait_recv_cost_stats)
-        return _low_latency.combine(results, self._lanes, self._combine, lambda c: c.dispatch.owner.replay_combine(c, self._record))
-
-    def _combine(self, results: _padded.Results) -> _padded.Combined:
+        arguments = x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out, combine_wait_recv_cost_stats
+        may_not_be_eager = self._lanes is not None or load().capturing(x)
+        if may_not_be_eager and (results := _low_latency.combine(_padded.Results(*arguments), self._lanes, self._replay_combine)):
+            return results
         try:
-            session = checked_handle(results.handle).session
+            session = checked_handle(handle).session
         except ValueError as error:
-            return _eager.combine(self._session().buffer._channel, results, error)
-        return session.combine(results, self._record)
+            return _eager.refuse_results(self._session().buffer._channel, error, return_recv_hook)
+        return session.combine(*arguments, after=self._record)
+
+    def _replay_combine(self, combine: _replay.Combine) -> None:
+        combine.dispatch.owner.report(combine.run(), True, self._record)
 
     def get_comm_stream(self) -> Any:
         """Returns the current stream, which steps follow."""

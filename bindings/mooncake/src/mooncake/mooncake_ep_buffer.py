@@ -6,19 +6,23 @@ All survivors see a loss in the same step, and a death is noticed at once, whate
 from __future__ import annotations
 
 import functools
+import itertools
 from typing import Any
 
 import torch
+from serry._native import load
 from serry._tracing import public
 from serry.ep import EventOverlap, _checks, _eager, _lane_steps, _low_latency, _padded, _replay
 from serry.ep._padded import Hook
 
 from ._ep_pool import Pool
-from ._ep_session import Handle, Session, Sizes, checked_handle, combine_buffer, size_hint
+from ._ep_session import Handle, OnLoss, Session, batch_of, capture_dispatch, checked_handle, combine_buffer, size_hint
 from ._ep_store import StoreBuffer
-from ._group import Group, bits
+from ._group import Group
 
 __all__ = ["Buffer", "EventOverlap"]
+
+_BITS = [1 << rank for rank in range(1024)]
 
 
 @public("mooncake.ep.Buffer")
@@ -76,27 +80,10 @@ class Buffer:
         """Checks the caller's mask. Elements beyond the group's size are ignored."""
         if active_ranks is None:
             return self.group.mirror if isinstance(self.group, Group) else torch.ones(self.group_size, dtype=torch.int32)
-        mask = _checks.target("active_ranks", active_ranks, (torch.int32,), "ranks")
-        if len(mask) < self.group_size:
+        mask = load().tensor("active_ranks", active_ranks, (torch.int32,), ("ranks",), None, True)
+        if mask.numel() < self.group_size:
             raise ValueError(f"active_ranks has {len(mask)} elements, but the group has {self.group_size} ranks")
         return mask
-
-    def _fetch(self, mask: torch.Tensor, topk_idx: Any) -> tuple[torch.Tensor, torch.Tensor | None]:
-        """Returns the mask on the host, and the ids if they came along. A dispatch needs them there anyway, so it waits only once."""
-        if mask.is_cpu:
-            return mask, None
-        if self._last is None or not self._last.backend.open:
-            return mask.cpu(), None
-        channel = self._last.buffer._channel
-        try:
-            ids = _checks.topk_idx(topk_idx, "tokens", mask.device)
-        except ValueError:  # the dispatch refuses them
-            return channel.fetch(mask), None
-        both = torch.empty(2 * ids.numel() + len(mask), dtype=torch.int32, device=mask.device)
-        both[: 2 * ids.numel()].view(torch.int64).copy_(ids.view(-1))
-        both[2 * ids.numel() :].copy_(mask)
-        both = channel.fetch(both)
-        return both[2 * ids.numel() :], both[: 2 * ids.numel()].view(torch.int64).view(ids.shape)
 
     def dispatch(
         self,
@@ -118,46 +105,50 @@ class Buffer:
             timeout_us: how late a living rank may be before it is evicted; -1 is the timeout of the group.
             use_fp8: None is True.
         """
-        limit, options = num_max_dispatch_tokens_per_rank, _padded.Options(use_fp8 is not False)
+        options, later = (use_fp8 is not False, False, False, None, None, None), return_recv_hook
+        sizes = num_experts, num_max_dispatch_tokens_per_rank
+        if self._pool.lanes is not None and (results := self._in_kernels(x, topk_idx, active_ranks, sizes, timeout_us, options, later)):
+            return results
+        captured = load().capturing(x)
+        try:
+            mask, timeout = self._mask(active_ranks), _seconds(timeout_us)
+        except ValueError as error:
+            if captured:
+                raise
+            return self._session().refuse(error, later, options[0])
+        if captured:
+            replay = functools.partial(self._replay_dispatch, active_ranks, timeout)
+            return capture_dispatch(batch_of(x, topk_idx, (self.group_size, *sizes), options), replay, later)
+        session, record = self._session_for(mask, timeout), functools.partial(_record, self._pool, active_ranks)
+        return session.dispatch(x, topk_idx, (self.group_size, *sizes), options, later, record, 5)
 
-        def sizes() -> Sizes:
-            return Sizes(self.group_size, num_experts, limit)
-
-        def in_kernels() -> tuple[_padded.Request, _lane_steps.Watch]:
-            return sizes().request(x, topk_idx, options), self._watch(active_ranks, timeout_us)
-
-        def in_graph() -> Any:
-            self._mask(active_ranks)
-            return sizes().in_graph(x, topk_idx, options, functools.partial(self._replay_dispatch, active_ranks, _seconds(timeout_us)))
-
-        def eagerly() -> _padded.Dispatched:
-            try:
-                mask, timeout = self._mask(active_ranks), _seconds(timeout_us)
-            except ValueError as error:
-                return self._session().refuse(error, return_recv_hook, options.use_fp8)
-            session, ids = self._session_for(mask, timeout, topk_idx)
-            record = functools.partial(_record, self._pool, active_ranks)
-            return session.dispatch(x, topk_idx, sizes(), options, return_recv_hook, record, 5, ids)
-
-        if self._pool.lanes is not None and self._pool.follow(self.group) is not self._world:
+    def _in_kernels(
+        self, x: Any, ids: Any, active_ranks: Any, sizes: tuple[int, int], timeout_us: Any, options: _padded.Options, later: bool
+    ) -> _padded.Dispatched | None:
+        if self._pool.follow(self.group) is not self._world:
             self._start_over()
-        return _low_latency.dispatch(x, return_recv_hook, self._pool.lanes and self._pool.linked_lanes(), in_kernels, in_graph, eagerly)
+        if (lanes := self._pool.linked_lanes()) is None:
+            return None
+        return _lane_steps.dispatch(
+            lanes, lambda: (batch_of(x, ids, (self.group_size, *sizes), options), self._watch(active_ranks, timeout_us)), later
+        )
 
-    def _session_for(self, mask: torch.Tensor, timeout: float | None, topk_idx: Any) -> tuple[Session, torch.Tensor | None]:
-        """Returns the session of a dispatch, and its ids if they have come to the host with the mask."""
+    def _session_for(self, mask: torch.Tensor, timeout: float | None) -> Session:
+        """Returns the session of a dispatch."""
         # The group's own mask may show a loss that only this rank knows of. Such a rank stays in the step, which reports it on all.
         gone = self.group.gone() if isinstance(self.group, Group) and mask is self.group.mirror else 0
-        mask, ids = self._fetch(mask, topk_idx)
-        unmasked = gone | bits(rank for rank, active in enumerate(mask.tolist()) if active)
+        if not mask.is_cpu:
+            mask = self._last.buffer._channel.fetch(mask) if self._last is not None and self._last.backend.open else mask.cpu()
+        unmasked = gone | sum(itertools.compress(_BITS, mask.tolist()))
         self._pool.readmit(unmasked, timeout)
         session = self._session(unmasked)
-        session.buffer.set_timeout(timeout)
-        return session, ids
+        session.set_timeout(timeout)
+        return session
 
     def _replay_dispatch(
         self, active_ranks: torch.Tensor | None, timeout: float | None, ranks: int, local: int, dispatch: _replay.Dispatch
     ) -> None:
-        session, _ = self._session_for(self._mask(active_ranks), timeout, None)
+        session = self._session_for(self._mask(active_ranks), timeout)
         if self.group_size != ranks:
             session.buffer._channel.refuse(f"the CUDA graph is for {ranks} ranks, but the group has {self.group_size}: capture it again")
         session.replay_dispatch(dispatch, ranks, local, functools.partial(_record, self._pool, active_ranks))
@@ -177,26 +168,27 @@ class Buffer:
     ) -> tuple[torch.Tensor, EventOverlap, Hook | None]:
         """Sums the experts' rows at each token's source, and returns (combined_x, event, hook). Lost ranks become 0 in active_ranks."""
         record = functools.partial(_record, self._pool, active_ranks)
+        arguments = x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out
+        if self._pool.lanes is not None or load().capturing(x):
+            replay, watch = functools.partial(_replay_combine, timeout_us, record), functools.partial(self._watch, active_ranks, timeout_us)
+            if results := _low_latency.combine(_padded.Results(*arguments), self._pool.lanes, replay, watch):
+                return results
+        try:
+            session, _, timeout = checked_handle(handle).session, self._mask(active_ranks), _seconds(timeout_us)
+        except ValueError as error:
+            return _eager.refuse_results(self._session().buffer._channel, error, return_recv_hook)
+        session.set_timeout(timeout)
+        return session.combine(*arguments, after=record)
 
-        def replay(combine: _replay.Combine) -> None:
-            combine.dispatch.owner.buffer.set_timeout(_seconds(timeout_us))
-            combine.dispatch.owner.replay_combine(combine, record)
 
-        def eagerly(results: _padded.Results) -> _padded.Combined:
-            try:
-                session, _, timeout = checked_handle(handle).session, self._mask(active_ranks), _seconds(timeout_us)
-            except ValueError as error:
-                return _eager.combine(self._session().buffer._channel, results, error)
-            session.buffer.set_timeout(timeout)
-            return session.combine(results, record)
-
-        results = _padded.Results(x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out)
-        return _low_latency.combine(results, self._pool.lanes, eagerly, replay, lambda: self._watch(active_ranks, timeout_us))
+def _replay_combine(timeout_us: Any, record: OnLoss, combine: _replay.Combine) -> None:
+    session = combine.dispatch.owner
+    session.set_timeout(_seconds(timeout_us))
+    session.report(combine.run(), True, record)
 
 
 def _record(pool: Pool, active_ranks: torch.Tensor | None, _: Session, lost: list[int]) -> None:
-    if lost:
-        pool.members_changed()
+    pool.members_changed()
     if active_ranks is not None:
         for rank in lost:  # a list as the index would be copied to the GPU, which waits for it
             active_ranks[rank : rank + 1].zero_()

@@ -65,9 +65,7 @@ def add_break(replay: Replay) -> None:
 
 def capturing(value: Any) -> bool:
     """Reports whether a tensor, or the first one in a list or tuple, is on a GPU whose current stream is capturing a graph."""
-    while isinstance(value, list | tuple) and value:
-        value = value[0]
-    return isinstance(value, torch.Tensor) and not value.is_cpu and not value.is_meta and _native.load().capturing(value.device)
+    return bool(_native.load().capturing(value))
 
 
 def thread_is_capturing() -> bool:

@@ -1,8 +1,8 @@
 """The adapter between torch and libserry.so.0 (bindings/torch), for type checkers. Masks are ints: bit r is rank r."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import Any
+from typing import Any, NoReturn, TypeAlias
 
 import torch
 import torch.distributed as dist
@@ -19,23 +19,17 @@ def future_like(future: torch._C.Future[Any]) -> torch._C.Future[Any]:
 def stream_of(device: torch.device) -> int:
     """The CUstream of a GPU's current stream."""
 
-def capturing(device: torch.device) -> bool:
-    """Reports whether a GPU's current stream is capturing a graph."""
+def capturing(value: object) -> bool:
+    """Reports whether a tensor, or the first one in a list or tuple, is on a GPU whose current stream is capturing a graph."""
 
 def weak(tensor: torch.Tensor) -> torch.Tensor:
     """Returns a tensor over the same memory that does not keep it allocated."""
 
-def view(address: int, dtype: torch.dtype, shape: tuple[int, ...], owner: object) -> torch.Tensor:
-    """A tensor over the library's host memory, which keeps owner alive until it is dropped or its storage is resized."""
-
-def in_span(name: str, group: str, description: str, rank: int, size: int, sequence: int, function: Callable[[], Any]) -> Any:
+def in_span(name: str, place: Any, function: Callable[[], Any]) -> Any:
     """Calls a function in the span "serry:name" of torch's profiler."""
 
 def allocator() -> int:
     """The address of a serry_gpu_allocator that takes its memory from torch."""
-
-def lent(address: int, dtype: torch.dtype, shape: tuple[int, ...]) -> torch.Tensor:
-    """A tensor that shares an allocation which the library has taken from that allocator, and still holds."""
 
 def program_handles_losses() -> None: ...
 def raise_interruption() -> None: ...
@@ -147,3 +141,79 @@ class Backend(_C10dBackend):
     def replacement(self) -> bool: ...
     @property
     def entered(self) -> int: ...
+
+# Dispatch and combine: checks.hpp, batch.hpp, steps.hpp and steps_module.hpp explain these.
+
+class Shape:
+    experts: int
+    top_k: int
+    hidden: int
+    max_tokens: int
+    block_rows: int
+    align: int
+    fp8: int
+
+class Batch:
+    shape: Shape
+    rows: torch.Tensor
+    ids: torch.Tensor
+    stats: torch.Tensor | None
+    local: int
+    ranks: int
+    layer: int
+    ue8m0: bool
+    column_major: bool
+    differentiable: bool
+    needs_epilogue: bool
+    def empty_scales(self, packed: bool, by_column: bool, /) -> torch.Tensor: ...
+    def blocks(self) -> tuple[torch.Tensor, Any, torch.Tensor]: ...
+    def capture(self) -> tuple[torch.Tensor, Any, torch.Tensor]: ...
+
+Received: TypeAlias = tuple[Step, torch.Tensor, Any, Any, torch.Tensor]
+"""The step, the rows, their scales and their extra tensor or None, and their counts."""
+
+class Steps:
+    def dispatch(self, batch: Batch, experts: int, wait: bool, renumbering: bytes, earlier: Step | None, /) -> Received: ...
+    def layer(self, layout: int, experts: int, top_k: int, /) -> int: ...
+    def refuse_any(self, why: bytes, /) -> NoReturn: ...
+    def skip_all(self) -> None: ...
+    def finish_combines(self) -> None: ...
+    def drain(self) -> None: ...
+    def closed(self) -> None: ...
+    def has_hooks(self) -> bool: ...
+    def sequence(self) -> int: ...
+
+class Step:
+    channel: Any
+    shape: Shape
+    layout: int
+    device: torch.device
+    tokens: int
+    ranks: int
+    row_shape: tuple[int, ...]
+    place: Any
+    has_result: bool
+    awaits_combine: bool
+    has_lost_rows: bool
+    differentiated: bool
+    marked: bool
+    dispatched_to: int
+    combined_from: int
+    epoch: int
+    host_counts: torch.Tensor
+    missing_experts: torch.Tensor
+    lost_weight: torch.Tensor
+    def absent(self, in_combine: bool, /) -> list[int]: ...
+    def counts(self, by_source: int, /) -> Any: ...
+    def ids(self) -> torch.Tensor: ...
+    def origins(self, first: bool, /) -> torch.Tensor: ...
+    def choices(self) -> tuple[torch.Tensor, torch.Tensor]: ...
+    def when_arrived(self, function: Callable[..., None], with_origins: bool, /) -> None: ...
+    def arrive(self) -> None: ...
+    def complete(self) -> None: ...
+    def results(self) -> torch.Tensor: ...
+    def combine(self, name: str, y: Any, weights: Any, linked: bool, unsummed: bool, biases: Sequence[torch.Tensor], /) -> torch.Tensor: ...
+    def combine_blocks(self, y: Any, ids: Any, weights: Any, out: Any, linked: bool, wait: bool, zero_copy: bool, skip: Any, /) -> Any: ...
+    def refuse(self, why: str | bytes, /) -> NoReturn: ...
+    def abandon(self, why: str, /) -> bool: ...
+    def interrupt(self) -> None: ...

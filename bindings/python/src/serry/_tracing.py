@@ -42,7 +42,7 @@ _Owner = TypeVar("_Owner", bound=_Traced)
 
 def in_span(name: str, place: tuple[Group, int], function: Callable[[], _Result]) -> _Result:
     """Calls a function in the span "serry:name", which carries its place as NCCL's operations do."""
-    result: _Result = _native.load().in_span(name, *place[0], place[1], function)
+    result: _Result = _native.load().in_span(name, place, function)
     return result
 
 

@@ -10,8 +10,10 @@ from typing import Any
 import serry.ep
 import torch
 from serry import _graphs
+from serry._native import load
 from serry._tracing import public
 from serry.ep import _abi, _checks, _kernels
+from serry.ep._handle import empty_tables
 from serry.ep._lane_steps import LaneHandle
 from serry.ep._padded import PaddedHandle
 from serry.ep._readmission import Readmission
@@ -33,7 +35,7 @@ class Handle(tuple[Any, ...]):
         """The elements that describe the channels and queues of DeepEP's kernels are None."""
         matrix, _, _, source_token, _, _ = native[:]
         if internode:
-            rank, source = native._channel.backend.rank(), native.source_rank
+            rank, source = native._step.channel.backend.rank(), native.source_rank
             meta = torch.stack([source // _NODE_RANKS, torch.full_like(source, 1 << rank % _NODE_RANKS)], 1).view(torch.uint8)
             handle = cls((is_token_in_rank, None, None, None, None, None, matrix[:, rank].contiguous(), meta, None, None))
         else:
@@ -51,7 +53,7 @@ class LowLatencyHandle(PaddedHandle):
 
 def _native(handle: Any) -> Any:
     """Returns the handle of serry.ep. Anything else goes on as it is, to be refused on all ranks."""
-    return handle.native if isinstance(handle, Handle | LowLatencyHandle) else handle
+    return handle.native if isinstance(handle, (Handle, LowLatencyHandle)) else handle
 
 
 @public("deep_ep.Buffer")
@@ -141,24 +143,23 @@ class Buffer(serry.ep.Buffer):
         self, x: Any, topk_idx: Any, num_max_dispatch_tokens_per_rank: int, num_experts: int | None = None, *args: Any, **kwargs: Any
     ) -> Any:
         """Is serry.ep.Buffer.low_latency_dispatch without the experts of masked ranks."""
-        if _graphs.capturing(x):
+        if load().capturing(x):
             return super().low_latency_dispatch(x, topk_idx, num_max_dispatch_tokens_per_rank, num_experts, *args, **kwargs)
         self._readmit()
-        masked = self._masked_experts(num_experts)
-        received, counts, native, event, hook = super().low_latency_dispatch(
-            x, _without(topk_idx, masked), num_max_dispatch_tokens_per_rank, num_experts, *args, **kwargs
+        masked = self._masked_experts(num_experts) if self._masked else None
+        received, counts, handle, event, hook = super().low_latency_dispatch(
+            x, topk_idx if masked is None else _without(topk_idx, masked), num_max_dispatch_tokens_per_rank, num_experts, *args, **kwargs
         )
-        if isinstance(native, LaneHandle):
-            native.masked = masked
-            return received, counts, native, event, hook
-        shape, ranks = native._step.shape, self._channel.backend.ranks
-        handle = LowLatencyHandle.of(native, range(ranks), ranks, (shape.max_tokens, shape.hidden, shape.experts))
+        if not isinstance(handle, LaneHandle):
+            native, shape = handle, handle._step.shape
+            handle = LowLatencyHandle((*empty_tables(native._step, native._step.ranks), shape.max_tokens, shape.hidden, shape.experts))
+            handle.native = native
         handle.masked = masked
         return received, counts, handle, event, hook
 
-    def _renumbering(self, experts: int) -> _abi.Renumbering | None:
+    def _renumbering(self, experts: int) -> bytes:
         masked = self._masked_experts(experts)
-        return None if masked is None else _abi.renumbering([-1 if out else i for i, out in enumerate(masked.tolist())])
+        return b"" if masked is None else _abi.renumbering([-1 if out else i for i, out in enumerate(masked.tolist())])
 
     def get_next_low_latency_combine_buffer(self, handle: Any) -> torch.Tensor:
         """Is serry.ep.Buffer.get_next_low_latency_combine_buffer."""
@@ -166,7 +167,7 @@ class Buffer(serry.ep.Buffer):
 
     def low_latency_combine(self, x: Any, topk_idx: Any, topk_weights: Any, handle: Any, *args: Any, **kwargs: Any) -> Any:
         """Is serry.ep.Buffer.low_latency_combine without the experts of ranks that are masked now, or were in the dispatch."""
-        if isinstance(handle, LowLatencyHandle):
+        if isinstance(handle, LowLatencyHandle) and (self._masked or handle.masked is not None):
             topk_idx = _without(_without(topk_idx, handle.masked), self._masked_experts(handle[4]))
         elif isinstance(handle, LaneHandle):  # the kernels apply the present mask
             topk_idx = _without(topk_idx, handle.masked)
@@ -214,7 +215,7 @@ class Buffer(serry.ep.Buffer):
         timeout = timedelta(seconds=self._channel.timeout / 1e9 or _TIMEOUT)
         if readmission.evicted:
             self._reopen(lambda world: readmission.rejoin(world, timeout))
-        self._channel.drain()
+        self._channel.steps.drain()
         readmission.admit(self._channel.backend, set(range(self.group_size)) - self._masked, timeout)
 
     def low_latency_query_mask_buffer(self, mask_status: torch.Tensor) -> None:

@@ -12,7 +12,6 @@ from typing import Any
 import torch
 from torch.distributed import DistBackendError
 
-from . import _abi
 from ._errors import LostSinceForward, Reason, StepFailed, loss
 from ._handle import Handle
 
@@ -39,7 +38,7 @@ def _exchanging(handle: Handle) -> Callable[[Callable[..., _Gradients]], Callabl
     """Decorates a backward function that uses the routing of a handle: it records the pass, and explains its failures."""
 
     def run(backward: Callable[..., _Gradients], *tensors: torch.Tensor) -> _Gradients:
-        channel, ranks = handle._channel, _abi.mask(handle._first.active)
+        channel, ranks = handle._first.channel, handle._first.dispatched_to
         if channel.gradients.expects_call and channel.has_replicas():
             channel.gradients.watch()
         channel.gradients.ranks |= ranks
@@ -50,9 +49,9 @@ def _exchanging(handle: Handle) -> Callable[[Callable[..., _Gradients]], Callabl
             if not isinstance(error, StepFailed):
                 raise
             if error.reason == Reason.STALE_ROUTING:
-                agreed = channel.agreed_ranks(handle._step.shape.experts)
-                if lost := ranks & ~_abi.mask(agreed.active):
-                    raise loss(LostSinceForward, "after the forward pass (stale routing); repeat it", lost, agreed.epoch) from None
+                active, epoch = channel.agreed_ranks(handle._step.shape.experts)
+                if lost := ranks & ~active:
+                    raise loss(LostSinceForward, "after the forward pass (stale routing); repeat it", lost, epoch) from None
             if error.reason != Reason.MISMATCH:  # the ranks have not made different calls
                 raise
             cause = "the ranks run different backward passes, probably because requires_grad of x or topk_weights differs between them"
@@ -74,7 +73,7 @@ def dispatched(
     handle: Handle, x: torch.Tensor, weights: torch.Tensor | None, rows: torch.Tensor, row_weights: torch.Tensor | None
 ) -> tuple[torch.Tensor, torch.Tensor | None]:
     """Returns the received rows and weights as functions of x and weights."""
-    x_wanted, weights_wanted, renormalise = wanted(x), wanted(weights), handle._step.shape.renormalise
+    x_wanted, weights_wanted, renormalise = wanted(x), wanted(weights), handle._step.channel.settings.renormalise
     local, linked, handle = handle._local_choices, handle, handle._without_link()
 
     @_exchanging(handle)
@@ -82,10 +81,12 @@ def dispatched(
         to_x = handle._sum(to_rows)[0] if x_wanted else None
         if not weights_wanted:
             return to_x, None
-        to_weights, outcome = handle._sum(by_choice(handle, to_row_weights) if local is None else to_row_weights.where(local, 0))
-        return to_x, _through_renormalisation(handle, weights, outcome.missing_experts, to_weights) if renormalise else to_weights
+        to_weights, step = handle._sum(by_choice(handle, to_row_weights) if local is None else to_row_weights.where(local, 0))
+        if renormalise:
+            to_weights = _through_renormalisation(handle, weights, step.missing_experts.to(step.device), to_weights)
+        return to_x, to_weights
 
-    handle._channel.in_graph = True
+    handle._step.channel.in_graph = True
     rows, row_weights, linked._link = _Attach.apply(
         backward, (rows, row_weights, torch.empty(0, device=rows.device)), (weights,), x, weights
     )
@@ -100,7 +101,7 @@ def summed(handle: Handle, rows: torch.Tensor, out: torch.Tensor) -> torch.Tenso
         to_rows, padding = handle._send(to_out)[0], handle._padding()
         return to_rows if padding is None else to_rows.masked_fill_(padding[:, None], 0), None
 
-    link, handle._link, handle._channel.in_graph = handle._link, None, True
+    link, handle._link, handle._step.channel.in_graph = handle._link, None, True
     return _Attach.apply(backward, (out,), (), rows, link)[0]
 
 
@@ -109,9 +110,18 @@ def biased(out: torch.Tensor, biases: list[torch.Tensor]) -> torch.Tensor:
     return _Attach.apply(lambda to_out: (to_out,) * (1 + len(biases)), (out,), (), out, *biases)[0]
 
 
+def after_weighted_combine(handle: Handle, rows: torch.Tensor, weights: torch.Tensor, sums: torch.Tensor) -> torch.Tensor:
+    """Returns the sums of a combine that some rank has put into its graph. That rank needs all others in its backward pass."""
+    if handle._step.differentiated:
+        return weighted(handle, rows.contiguous(), weights.float(), sums)
+    if torch.is_grad_enabled():
+        sums.copy_(weighted(handle, rows.detach().contiguous().requires_grad_(), weights.float(), sums))
+    return sums
+
+
 def weighted(handle: Handle, rows: torch.Tensor, weights: torch.Tensor, out: torch.Tensor) -> torch.Tensor:
     """Returns the result of a weighted combine as a function of the rows and the weights."""
-    weights_wanted, renormalise = wanted(weights), handle._step.shape.renormalise
+    weights_wanted, renormalise = wanted(weights), handle._step.channel.settings.renormalise
 
     @_exchanging(handle)
     def backward(rows: torch.Tensor, weights: torch.Tensor, to_out: torch.Tensor) -> _Gradients:
@@ -132,7 +142,7 @@ def weighted(handle: Handle, rows: torch.Tensor, weights: torch.Tensor, out: tor
                 to_weights = _through_renormalisation(handle, weights, missing, to_weights)
         return to_rows.view(rows.shape), to_weights, None
 
-    link, handle._link, handle._channel.in_graph = handle._link, None, True
+    link, handle._link, handle._step.channel.in_graph = handle._link, None, True
     return _Attach.apply(backward, (out,), (rows, weights), rows, weights, link)[0]
 
 

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 import torch
-from torch.distributed import DistBackendError
 
 from .. import _loader
 from .._tracing import public
@@ -21,8 +19,9 @@ from ._errors import reason
 from ._kernels import KernelSettings
 from ._lane_setup import LaneSetup
 from ._lanes import Lanes, gpu_in_use, warn
-from ._shape import Shape
-from ._step import State
+
+if TYPE_CHECKING:
+    from .._torch import Step
 
 Policy = Literal["fail", "rerun", "drop", "renormalise", "renormalize"]
 
@@ -90,7 +89,7 @@ class BufferBase(KernelSettings, LaneSetup):
                 self.device = self._only_on or _abi.CPU
                 policy = _POLICIES[self.on_failure]
                 strict = None if strict is None and policy != _abi.CONTINUE else bool(strict)
-                self._channel.configure(Settings(policy, strict, quiet=self._quiet))
+                self._channel.configure(Settings(policy, strict, quiet=self._quiet, renormalise=self._renormalise))
                 self._place(placement, replicas, num_experts)
                 self._first_replicas = self._channel.settings.replicas
                 lanes = self._offer_lanes()
@@ -105,7 +104,7 @@ class BufferBase(KernelSettings, LaneSetup):
             if (gpu := self._only_on or gpu_in_use()) != _abi.CPU:
                 self._channel.prepare(gpu)
             if not self._joined:
-                self._agree_on_lanes(lanes, Shape(experts=self.num_experts or 1, renormalise=self._renormalise))
+                self._agree_on_lanes(lanes, self.num_experts or 1)
             self._bequeath()
         except BaseException:
             self._give_up()
@@ -188,9 +187,7 @@ class BufferBase(KernelSettings, LaneSetup):
         if self._repair is not None and (repair := self._repair()) is not None:
             repair.close()
         try:
-            for step in [step for step in self._channel.steps if step.state == State.COMBINING]:  # so that their hooks still work
-                with contextlib.suppress(DistBackendError):
-                    step.complete()
+            self._channel.steps.finish_combines()  # so that their hooks still work
         finally:
             self._close_lanes()
             self._channel.close()
@@ -199,7 +196,7 @@ class BufferBase(KernelSettings, LaneSetup):
         channel = getattr(self, "_channel", None)
         if self._lanes is not None:
             self._lanes.drop()  # first, because it waits for the queued steps
-        if channel is not None and not channel.in_graph and not any(step.pending for step in channel.steps):
+        if channel is not None and not channel.in_graph and not channel.steps.has_hooks():
             channel.drop()  # otherwise that happens when the hooks and graphs are gone too
 
     def synchronize(self) -> None:
@@ -208,7 +205,7 @@ class BufferBase(KernelSettings, LaneSetup):
         With steps in kernels it waits for the GPU. It raises the error that has stopped those, after which they work again.
         """
         self._synchronize_lanes()
-        self._channel.drain()
+        self._channel.steps.drain()
 
     def set_timeout(self, timeout: float | timedelta | None) -> None:
         """Sets how many seconds a rank may be late in a dispatch or combine before it is evicted. None: the timeout of the group."""
@@ -261,7 +258,7 @@ class BufferBase(KernelSettings, LaneSetup):
             raise ValueError("serry.ep: load_experts needs a buffer that was made with num_experts or placement")
         if channel.derive is not None:
             raise ValueError("serry.ep: load_experts cannot be used while a Repair places the experts")
-        layer = channel.layer(Shape(experts=self.num_experts))
+        layer = channel.layer(self.num_experts)
         with _loader.reraising():
             channel.call(channel.library.serry_ep_load_experts, layer, name.encode())
         self._weights_name = name
@@ -279,12 +276,14 @@ class BufferBase(KernelSettings, LaneSetup):
         self._channel.configure(self._channel.settings._replace(replicas=replicas, placement=slots))
         self._local.clear()
         try:
-            self._channel.layer(Shape(experts=self.num_experts or 1))
+            self._channel.layer(self.num_experts or 1)
         except ValueError as error:
             raise ValueError(f"placement is not valid: {reason(error)}") from None
 
-    def _agree(self) -> None:
-        self._channel.agree(Shape(experts=self.num_experts or 1, renormalise=self._renormalise))
+    def _agree(self) -> Step:
+        step = self._channel.empty_step(self.num_experts or 1)
+        step.abandon("the step had no tokens")
+        return step
 
     def local_experts(self, num_experts: int | None = None) -> list[int]:
         """Returns the experts of this rank, ascending and each once. Received rows and counts are in this order."""
@@ -303,7 +302,7 @@ class BufferBase(KernelSettings, LaneSetup):
             parameters: tensors with a row for each of :meth:`local_experts`, or one module for each of them.
             slots: the row or module of each local expert, if they are not in that order. :meth:`Repair.select` returns them.
         """
-        self._channel.drain()
+        self._channel.steps.drain()
         if self.num_experts is None:
             raise ValueError("serry.ep: reduce_gradients needs a buffer that was made with num_experts or placement")
         _gradients.reduce(self._channel, self.num_experts, self.local_experts(), parameters, slots)
@@ -321,10 +320,12 @@ class BufferBase(KernelSettings, LaneSetup):
             raise ValueError(f"the group has grown to {self._channel.backend.ranks} ranks: call set_placement on the earlier ranks")
         if num_experts is None and self.num_experts is None:
             raise ValueError("num_experts is None: pass it to this call, or to the buffer")
-        experts = _checks.number("num_experts", self.num_experts if num_experts is None else num_experts, 1, _checks.MAX_EXPERTS)
+        experts = self.num_experts if num_experts is None else num_experts
+        if type(experts) is not int or not 0 < experts <= _checks.MAX_EXPERTS:
+            experts = _checks.number("num_experts", experts, 1, _checks.MAX_EXPERTS)
         if self.num_experts not in (None, experts):
             raise ValueError(f"num_experts is {experts}, but the buffer has {self.num_experts}")
         return experts
 
-    def _refuse(self, error: ValueError) -> Any:
-        self._channel.refuse(reason(error))
+    def _refuse(self, error: ValueError) -> NoReturn:
+        self._channel.refuse(error)

@@ -5,21 +5,24 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import torch
 
 from .. import _graphs
+from .._native import load
 from .._tracing import in_span, public
 from . import _abi, _autograd, _checks, _eager, _lane_steps, _low_latency, _padded, _replay, _rows, _worst_case
 from ._abi import pointer
 from ._base import BufferBase
-from ._errors import Rerun, is_interrupt, reason
-from ._handle import Handle, before_combine, owned, start
+from ._errors import Rerun, StepFailed, c_text, is_interrupt, reason
+from ._handle import Handle, mistake, step_of
 from ._kernels import Config, EventOverlap, event_after, wait_for
 from ._lanes import Unsupported
 from ._padded import Hook
-from ._shape import Shape
+
+if TYPE_CHECKING:
+    from .._torch import Batch, Received
 
 Tokens: TypeAlias = torch.Tensor | tuple[torch.Tensor, torch.Tensor]
 """Rows, or rows of a one-byte type with their scales."""
@@ -74,7 +77,7 @@ class Buffer(BufferBase):
             ids, experts = self._channel.fetch(_checks.topk_idx(topk_idx, "tokens", self._only_on)), self._experts(num_experts)
             per_rank, per_expert = (_abi.on_host((n,), torch.int32, topk_idx.device) for n in (self.group_size, experts))
             in_rank = _abi.on_host((len(ids), self.group_size), torch.bool, topk_idx.device)
-            layer = self._channel.layer(Shape(_abi.PER_RANK, experts=experts, top_k=ids.shape[1]))
+            layer = self._channel.layer(experts, _abi.PER_RANK, ids.shape[1])
             try:
                 self._channel.call(
                     self._channel.library.serry_ep_count, layer, len(ids), *map(pointer, (ids, per_rank, per_expert, in_rank))
@@ -136,7 +139,7 @@ class Buffer(BufferBase):
             return self._dispatch_again(x, handle, topk_idx, topk_weights, layer)
         try:
             rows, scales = _checks.tokens(x, on=self._only_on)
-            on, number = rows.device, _checks.layer(layer)
+            on = rows.device
             if num_experts is None and num_tokens_per_expert is not None:
                 num_experts = len(_checks.tensor("num_tokens_per_expert", num_tokens_per_expert, _checks.IDS, "experts"))
             experts, announced = self._experts(num_experts), None
@@ -147,36 +150,33 @@ class Buffer(BufferBase):
                 _checks.number("expert_alignment", expert_alignment, 1, 1 << 20),
                 _checks.number("num_worst_tokens", num_worst_tokens, 0),
             )
-            shape = _rows.shape_of(_abi.PER_RANK, rows, scales, experts, ids.shape[1], self._renormalise)
             if do_expand and self._renormalise:
                 raise ValueError('do_expand does not work with on_failure="renormalise": use run, which weights the rows at their source')
-            if do_expand:
-                shape = shape._replace(layout=_abi.BY_EXPERT, align=align, extra_bytes=0 if weights is None else 4 * ids.shape[1])
             if by_rank and num_tokens_per_expert is not None:  # travels with the rows, so that both come from the same ranks
                 announced = _checks.tensor("num_tokens_per_expert", num_tokens_per_expert, _checks.IDS, experts)
-                announced, shape = announced.int().to(on).repeat(len(rows), 1), shape._replace(extra_bytes=4 * experts)
-            self._channel.layer(shape)
+                announced = announced.int().to(on).repeat(len(rows), 1)
+            layout = (_abi.BY_EXPERT, align) if do_expand else (_abi.PER_RANK, 0)
+            batch = load().Batch.flat(*layout, ids, layer, rows, scales, weights, announced)
         except ValueError as error:
             self._refuse(error)
-        handle = start(self._channel, shape, ids, number, **{"extra": pointer(announced)} | _rows.pointers(shape, rows, scales, weights))
-        got = handle._receive()
-        if 0 < worst < got.rows:
-            self._channel.retire(before=handle._step)
-            handle._step.fail(f"num_worst_tokens is {worst}, but {got.rows} rows have arrived")
-        handle._worst_rows, handle._counts = worst, _abi.integers(got.counts, got.local_experts)
-        if announced is not None:
-            handle._counts = _rows.announced_counts(handle, self.local_experts(experts))
+        step, received, _, extra, _ = got = self._channel.steps.dispatch(batch, experts, True, b"", None)
+        if 0 < worst < len(received):
+            step.refuse(f"num_worst_tokens is {worst}, but {len(received)} rows have arrived")
+        handle = Handle(step)
+        handle._worst_rows = worst
+        handle._counts = step.counts(0) if announced is None else _rows.announced_counts(handle, extra, self.local_experts(experts))
         counts = [] if worst else None if by_rank and announced is None else [-(-n // align) * align for n in handle._counts]
-        received, local_ids, row_weights = self._received(handle, rows, weights)
+        received, local_ids, row_weights = self._received(handle, got, rows, weights)
         return received, None if by_rank else local_ids, row_weights, counts, handle, event_after(ids)
 
     def _received(
-        self, handle: Handle, rows: torch.Tensor, weights: torch.Tensor | None
+        self, handle: Handle, got: Received, rows: torch.Tensor, weights: torch.Tensor | None
     ) -> tuple[Tokens, torch.Tensor | None, torch.Tensor | None]:
         """Returns the rows, the local expert ids and the weights that the handle's last dispatch has received."""
-        received, scales = _rows.received(handle, zero_padding=True)
-        local_ids, row_weights = _rows.choices(handle, weights is not None)
-        if handle._step.shape.quantised is None and _autograd.wanted(rows, weights):
+        _, received, scales, extra, _ = got
+        _rows.zero_padding(handle, received, scales)
+        local_ids, row_weights = _rows.choices(handle, extra, weights is not None)
+        if rows.itemsize > 1 and _autograd.wanted(rows, weights):
             handle._local_choices = None if local_ids is None else local_ids >= 0
             received, row_weights = _autograd.dispatched(handle, rows, weights, received, row_weights)
         worst = handle._worst_rows
@@ -199,19 +199,18 @@ class Buffer(BufferBase):
         try:
             if topk_idx is not None:
                 raise ValueError("topk_idx must be None if handle is given")
-            old = owned(self._channel, handle, padded=False)._step.shape
-            if handle._routing is None:
-                raise ValueError("handle is stale: its dispatch has failed")
-            rows, scales = _checks.tokens(x, handle._step.tokens, old.device)
-            weights = None if topk_weights is None else _checks.weights(topk_weights, len(rows), old.top_k, on=old.device)
-            shape = _rows.shape_of(old.layout, rows, scales, self._experts(old.experts), old.top_k, old.renormalise)
-            shape = shape._replace(align=old.align, extra_bytes=0 if weights is None or old.layout == _abi.PER_RANK else 4 * old.top_k)
-            self._channel.layer(shape)
-            handle._layer = _checks.layer(layer) or handle._layer
+            if why := mistake(self._channel, handle, padded=False):
+                raise ValueError(why)
+            old = handle._step
+            rows, scales = _checks.tokens(x, old.tokens, old.device)
+            weights = None if topk_weights is None else _checks.weights(topk_weights, len(rows), old.shape.top_k, on=old.device)
+            self._experts(old.shape.experts)
+            batch = load().Batch.again(old, layer, rows, scales, weights, None, False, False)
         except ValueError as error:
             self._refuse(error)
-        handle._step = handle._restart(shape, **_rows.pointers(shape, rows, scales, weights))
-        received, _, row_weights = self._received(handle, rows, weights)
+        got = handle._restart(batch)
+        handle._step = got[0]
+        received, _, row_weights = self._received(handle, got, rows, weights)
         return received, None, row_weights, None, handle, event_after(rows)
 
     def combine(
@@ -239,22 +238,19 @@ class Buffer(BufferBase):
         wait_for(previous_event)
         if _graphs.capturing(x):
             return *_worst_case.combine(functools.partial(Buffer.combine, self), x, handle, topk_weights, bias), EventOverlap()
-        step = before_combine(self._channel, handle, padded=False)._step
-        count, on, weights = handle._rows[0], step.shape.device, None
+        step = step_of(self._channel, handle, padded=False)
+        count, on, weights = step.row_shape[0], step.device, None
         try:
             rows = _checks.results("x", x, (handle._worst_rows or count,), on)
             if topk_weights is not None:
                 weights = self._row_weights(topk_weights, handle, len(rows))
             biases = [] if bias is None else _checks.biases(bias, step.tokens, rows)
         except ValueError as error:
-            step.refuse(error)
-        rows, step = rows[:count] if handle._worst_rows else rows, handle._combining_step()
-        out = self._channel.sums.empty(step.tokens, rows.shape[1], rows.dtype, on)
-        differentiated = _autograd.wanted(rows, handle._link)
-        step.combine(rows, handle._ones(), biases=biases, sums=out, differentiated=differentiated)
-        handle._outcome = step.result(out)
-        if differentiated or handle._outcome.differentiated and torch.is_grad_enabled():
-            out = _autograd.summed(handle, rows if differentiated else rows.detach().requires_grad_(), out)
+            step.refuse(c_text(error))
+        rows = rows[:count] if handle._worst_rows else rows
+        out, handle._outcome = step.combine("x", rows, None, handle._link is not None, False, biases), step
+        if step.differentiated or step.marked and torch.is_grad_enabled():
+            out = _autograd.summed(handle, rows if step.differentiated else rows.detach().requires_grad_(), out)
         if _autograd.wanted(*biases):
             out = _autograd.biased(out, biases)
         summed = None if weights is None else handle._sum_in_same_call(weights)
@@ -264,10 +260,10 @@ class Buffer(BufferBase):
 
     def _row_weights(self, value: Any, handle: Handle, rows: int) -> torch.Tensor:
         """Returns the topk_weights of combine as float32 [received rows, n]."""
-        shape, count = handle._step.shape, handle._rows[0]
-        if shape.layout == _abi.BY_EXPERT and isinstance(value, torch.Tensor) and value.dim() == 1:
-            return _autograd.by_choice(handle, _checks.weights(value, rows, on=shape.device)[:count])
-        return _checks.results("topk_weights", value, (rows,), shape.device)[:count].float()
+        step, count = handle._step, handle._step.row_shape[0]
+        if step.layout == _abi.BY_EXPERT and isinstance(value, torch.Tensor) and value.dim() == 1:
+            return _autograd.by_choice(handle, _checks.weights(value, rows, on=step.device)[:count])
+        return _checks.results("topk_weights", value, (rows,), step.device)[:count].float()
 
     # A block of fixed size for each expert.
 
@@ -304,37 +300,31 @@ class Buffer(BufferBase):
             number of rows at the start of each block; the handle; an event; and the hook or None. Padding is not initialised and takes
             no memory, unless x requires a gradient: then it is zero.
         """
-        options = _padded.Options(use_fp8, round_scale, use_ue8m0, cumulative_local_expert_recv_stats, dispatch_wait_recv_cost_stats, layer)
-        limit, column_major = num_max_dispatch_tokens_per_rank, self._column_major_scales
+        limit, stats = num_max_dispatch_tokens_per_rank, (cumulative_local_expert_recv_stats, dispatch_wait_recv_cost_stats)
+        options = self.group_size, rows_per_expert, self._only_on, self._column_major_scales, use_fp8, round_scale, use_ue8m0, *stats, layer
+        if self._lanes is not None and (lanes := self._lanes_for(x)):
+            checked = functools.partial(self._batch_for_kernels, x, topk_idx, limit, num_experts, options)
+            if results := _lane_steps.dispatch(lanes, checked, return_recv_hook):
+                return results
+        captured = load().capturing(x)
+        try:
+            experts = self._experts(num_experts)
+            batch = load().Batch.padded(x, topk_idx, limit, len(self._local.get(experts) or self.local_experts(experts)), *options)
+        except ValueError as error:
+            if captured:
+                raise
+            batch, experts = _eager.refused(error, use_fp8), 0
+        if not captured:
+            return _eager.dispatch(self._channel, batch, experts, return_recv_hook)
+        if self._channel.derive:  # a replay would not repeat Repair.select
+            raise RuntimeError(_graphs.NOT_A_BREAK)
+        return _replay.capture_dispatch(batch, experts, functools.partial(self._replay_dispatch, experts), return_recv_hook)
 
-        def checked() -> tuple[_padded.Request, Shape]:
-            return self._request(x, topk_idx, limit, num_experts, rows_per_expert, options)
-
-        def in_kernels() -> tuple[_padded.Request, _lane_steps.Watch]:
-            local, rest = divmod(self._experts(num_experts), self.group_size)
-            if rest:
-                raise Unsupported("num_experts is no multiple of the number of ranks")
-            return _padded.Request(x, topk_idx, limit, local, self.group_size, rows_per_expert, options, self._only_on), _lane_steps.Watch()
-
-        def in_graph() -> tuple[_padded.Request, Shape, Any]:
-            request, shape = checked()
-            if self._channel.derive:  # a replay would not repeat Repair.select
-                raise RuntimeError(_graphs.NOT_A_BREAK)
-            return request, shape, functools.partial(self._replay_dispatch, shape.experts)
-
-        def eagerly() -> _padded.Dispatched:
-            return _eager.dispatch(self._channel, checked, column_major, return_recv_hook, use_fp8)
-
-        return _low_latency.dispatch(x, return_recv_hook, self._lanes_for(x), in_kernels, in_graph, eagerly, column_major)
-
-    def _request(self, x: Any, ids: Any, limit: Any, experts: Any, block: Any, options: _padded.Options) -> tuple[_padded.Request, Shape]:
-        """Checks the arguments of a low-latency dispatch on the host's path."""
-        experts = self._experts(experts)
-        local = len(self._local.get(experts) or self.local_experts(experts))
-        request = _padded.Request(x, ids, limit, local, self.group_size, block, options, self._only_on)
-        shape = request.shape(experts, self._renormalise)
-        self._channel.layer(shape)
-        return request, shape
+    def _batch_for_kernels(self, x: Any, ids: Any, limit: Any, experts: Any, options: tuple[Any, ...]) -> tuple[Batch, _lane_steps.Watch]:
+        local, rest = divmod(self._experts(experts), self.group_size)
+        if rest:
+            raise Unsupported("num_experts is no multiple of the number of ranks")
+        return load().Batch.padded(x, ids, limit, local, *options), _lane_steps.Watch()
 
     def _replay_dispatch(self, experts: int, dispatch: _replay.Dispatch) -> None:
         self._readmit()
@@ -344,16 +334,15 @@ class Buffer(BufferBase):
         self._readmit()
         return Buffer.dispatch(self, x, **arguments)
 
-    def _renumbering(self, experts: int) -> _abi.Renumbering | None:
-        """Returns the table through which the ids of a replayed step go."""
-        return None
+    def _renumbering(self, experts: int) -> bytes:
+        """Returns the table through which the ids of a replayed step go, if there is one."""
+        return b""
 
     def get_next_low_latency_combine_buffer(self, handle: Handle) -> torch.Tensor:
         """Returns memory for the experts' results, which low_latency_combine does not copy. It must not be written after that."""
         if isinstance(handle, _replay.Dispatch | _lane_steps.LaneHandle):
             return handle.results()
-        step = before_combine(self._channel, handle, padded=True)._combining_step()
-        return step.results((*handle._rows, step.shape.hidden))
+        return step_of(self._channel, handle, padded=True).results()
 
     def low_latency_combine(
         self,
@@ -380,8 +369,11 @@ class Buffer(BufferBase):
         Returns:
             [tokens, hidden], an event, and the hook or None.
         """
-        results = _padded.Results(x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out, combine_wait_recv_cost_stats)
-        return _low_latency.combine(results, self._lanes, functools.partial(_eager.combine, self._channel))
+        arguments = x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out, combine_wait_recv_cost_stats
+        may_not_be_eager = self._lanes is not None or load().capturing(x)
+        if may_not_be_eager and (results := _low_latency.combine(_padded.Results(*arguments), self._lanes)):
+            return results
+        return _eager.combine(self._channel, *arguments)
 
     def low_latency_query_mask_buffer(self, mask_status: torch.Tensor) -> None:
         """Writes 1 for each rank that :meth:`active_ranks` lacks, and 0 for the others, into int32 [ranks]."""
@@ -428,53 +420,34 @@ class Buffer(BufferBase):
             [tokens, hidden], and the handle, which reports the missing experts.
         """
         try:
-            rows, number = _checks.rows(x, on=self._only_on), _checks.layer(layer)
-            ids = _checks.topk_idx(topk_idx, rows.shape[0], rows.device)
-            weights = None if topk_weights is None else _checks.weights(topk_weights, *ids.shape, on=rows.device)
-            shape = _rows.shape_of(_abi.BY_EXPERT, rows, None, self._experts(num_experts), ids.shape[1], self._renormalise)
-            chosen = None if owners is None else _checks.owners(owners, shape.experts)
-            self._channel.layer(shape)
+            batch = load().Batch.by_expert(x, topk_idx, topk_weights, layer, owners, self._only_on)
+            count = self._experts(num_experts)
         except ValueError as error:
             self._refuse(error)
         while True:
-            with contextlib.suppress(Rerun):
-                handle = start(self._channel, shape, ids, number, x=pointer(rows), owners=chosen)
-                return self._run_once(handle, rows, weights, experts, by_source)
+            try:
+                return self._run_once(batch, count, topk_weights, experts, self.group_size if by_source else 0)
+            except Rerun:
+                continue
 
     def _run_once(
-        self,
-        handle: Handle,
-        rows: torch.Tensor,
-        weights: torch.Tensor | None,
-        experts: Callable[[torch.Tensor, Any], torch.Tensor],
-        by_source: bool,
+        self, batch: Batch, count: int, weights: Any, experts: Callable[[torch.Tensor, Any], torch.Tensor], sources: int
     ) -> tuple[torch.Tensor, Handle]:
-        got, step = handle._receive(), handle._step
-        received = _rows.received(handle, zero_padding=False)[0]
-        if _autograd.wanted(rows):
-            received = _autograd.dispatched(handle, rows, None, received, None)[0]
+        step, received, _, _, _ = self._channel.steps.dispatch(batch, count, True, b"", None)
+        handle, linked = Handle(step), batch.differentiable
+        if linked:
+            received = _autograd.dispatched(handle, batch.rows, None, received, None)[0]
         try:
-            counts: Any = _abi.integers(got.counts, got.local_experts)
-            if by_source:
-                counts = _rows.counts_by_source(got, counts, self.group_size)
-            results = in_span("experts", step.place, lambda: experts(received, counts)) if step.place else experts(received, counts)
+            counts, place = step.counts(sources), step.place
+            results = in_span("experts", place, functools.partial(experts, received, counts)) if place else experts(received, counts)
         except BaseException as error:
             if is_interrupt(error):
                 step.interrupt()
             else:
-                self._channel.retire(before=step)
-                step.abandon(f"experts raised {type(error).__name__}: {error}")
+                with contextlib.suppress(StepFailed):
+                    step.refuse(c_text(f"experts raised {type(error).__name__}: {error}"))
             raise
-        try:
-            results = _checks.results("the result of experts", results, handle._rows, rows.device)
-            if weights is None and _autograd.wanted(rows, results):
-                raise ValueError("without topk_weights, run has no gradient: pass them, or use torch.no_grad()")
-        except ValueError as error:
-            step.refuse(error)
-        if weights is not None:
-            return cast(torch.Tensor, _eager.combine_weighted(handle, results, weights, None, wait=True)), handle
-        choices = step.tokens, step.shape.top_k
-        out = results.new_empty((*choices, results.shape[-1]))
-        step.combine(results, results.new_ones(choices, dtype=torch.float32), sums=out, unsummed=True)
-        handle._outcome = step.result(out)
+        out = step.combine("the result of experts", results, weights, linked, weights is None, ())
+        if weights is not None and (step.differentiated or step.marked):
+            out = _autograd.after_weighted_combine(handle, results, weights, out)
         return out, handle

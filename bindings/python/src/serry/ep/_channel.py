@@ -1,37 +1,29 @@
-"""The steps of a buffer, in their order. The library wants one combine for each dispatch; DeepEP's callers may make any number."""
+"""A buffer's connection to the library: its settings, a layer for each shape of a step, and its errors."""
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
-import functools
 import os
 import sys
 import warnings
 from collections.abc import Callable
-from typing import Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import torch
 from torch.distributed import DistBackendError
 
 from .. import _graphs, _native
-from .._tracing import Group, in_span, profiling
+from .._tracing import Group
 from ..errors import Evicted, RankLost
 from . import _abi, _checks
 from ._abi import pointer
-from ._errors import Reason, Rerun, StepFailed, detached, exception, reason, report
+from ._errors import Rerun, c_text, exception, reason, report
 from ._gradients import Unreduced
 from ._lanes import Link
-from ._shape import Shape
-from ._step import SKIPPED, ProfiledStep, State, Step, c_text
-from ._sums import SumMemory
 
-#: How many steps the library has in flight.
-_DEPTH = 4
-
-
-#: Channels that the next dispatch of any buffer closes.
-_dropped_in_capture: list[Channel] = []
+if TYPE_CHECKING:
+    from .._torch import Step, Steps
 
 
 class Settings(NamedTuple):
@@ -43,17 +35,16 @@ class Settings(NamedTuple):
     replicas: int = 1
     placement: torch.Tensor | None = None
     quiet: bool = False
+    renormalise: bool = False
 
 
-Layers = dict[tuple[Shape, bool], int]
-"""The serry_ep for each shape, strict or not."""
+Layers = dict[bytes, tuple[int, int]]
+"""For each shape, as a serry_ep_config without the settings: the serry_ep, and its number of local experts."""
 
 
 class Channel:
-    """A serry_ep, with one derived layer for each shape."""
+    """A serry_ep, with one derived layer for each shape. Its steps read layers, settings and stops by name."""
 
-    dispatch_ranks: Any = None
-    """The ranks of the last dispatch that has ended, as the library's words."""
     link: Link | None = None
     """For steps in kernels among the same ranks."""
     _base = 0
@@ -73,18 +64,14 @@ class Channel:
         self.derive: Callable[[_abi.Config], int] | None = None
         """Makes the layers in place of serry_ep_derive, with a placement of its own."""
         self.settings = Settings()
-        self.steps: list[Step] = []
-        """Those that are not over, oldest first."""
-        self.started = 0
         name, description = backend.labels
         self.group = Group(name, description, int(backend.rank()), int(backend.ranks))
-        self._entry = self._before_entry = 0  # the last admission, and started at that time
-        self.sums = SumMemory()
-        self._error, self.started_combine, self._replayed = _abi.Error(), ctypes.c_int32(), ctypes.c_uint64()
-        self._stream_of = _native.load().stream_of
+        self._error = _abi.Error()
         self.layers: Layers = {}
-        self.timeout = self._stream = 0
-        self._base = self.make(self.library.serry_ep_new, backend.handle, self._config(Shape(), False))
+        self.timeout = 0
+        least = _abi.Config(dtype=_abi.DTYPES[torch.float32], experts=1, top_k=1, hidden=1, replicas=1)
+        self._base = self.make(self.library.serry_ep_new, backend.handle, least)
+        self.steps: Steps = _native.load().Steps(self, backend, self._base, ctypes.addressof(self._error), lends)
         self.call(self.library.serry_ep_set_allocator, self._base, _native.load().allocator())
 
     def prepare(self, device: torch.device) -> None:
@@ -99,12 +86,6 @@ class Channel:
         """Calls a function of the library, and raises its error."""
         if function(*arguments, self._error):
             raise self._exception()
-
-    def skip_combine(self, step: int, why: bytes) -> Exception | None:
-        """Ends a step without a combine. It returns an error unless all ranks do, as in a backward pass."""
-        if not self.library.serry_ep_fail(step, why, self._error):
-            return None
-        return None if self._error.on_all_ranks else self._exception()
 
     def _exception(self) -> Exception:
         error = exception(self._error, self.settings.policy == _abi.RERUN)
@@ -123,28 +104,28 @@ class Channel:
         if tensor.is_cpu:
             return tensor
         _checks.not_capturing(tensor)
-        host, stream = torch.empty_like(tensor, device="cpu"), self._stream_of(tensor.device)
+        host, stream = torch.empty_like(tensor, device="cpu"), _native.load().stream_of(tensor.device)
         self.call(self.library.serry_gpu_fetch, self.backend.handle, pointer(host), pointer(tensor), tensor.nbytes, stream)
         return host
 
-    def _config(self, shape: Shape, strict: bool) -> _abi.Config:
-        s = self.settings
-        fields = shape._asdict() | {"dtype": _abi.DTYPES[shape.dtype], "places": 0 if s.placement is None else s.placement.numel()}
-        del fields["quantised"]
-        if shape.quantised is not None:
-            fields |= shape.quantised.config()
-        fields["gpu"] = 0 if fields.pop("device") == _abi.CPU else shape.device.index + 1
-        return _abi.Config(policy=s.policy, strict=strict, quiet=s.quiet, replicas=s.replicas, placement=pointer(s.placement), **fields)
-
-    def layer(self, shape: Shape) -> int:
-        """Returns the serry_ep for a shape. It raises ValueError if there can be none."""
-        strict = self.settings.strict
-        key = shape, self.stops() if strict is None else strict
-        if (layer := self.layers.get(key)) is None:
-            config = self._config(*key)
+    def _make_layer(self, shape: bytes) -> tuple[int, int] | str:
+        """Adds an entry to layers for the steps, and returns it, or else why there can be none."""
+        config, s, info = _abi.Config.from_buffer_copy(shape), self.settings, _abi.Info()
+        config.policy, config.quiet, config.replicas = s.policy, s.quiet, s.replicas
+        config.placement, config.places = pointer(s.placement), 0 if s.placement is None else s.placement.numel()
+        config.renormalise &= s.renormalise
+        if config.gpu and self._unreserved:
+            self.prepare(torch.device("cuda", config.gpu - 1))
+        try:
             layer = self.derive(config) if self.derive else self.make(self.library.serry_ep_derive, self.handle, config)
-            self.layers[key] = layer
-        return layer
+        except ValueError as error:
+            return reason(error)
+        self.call(self.library.serry_ep_describe, layer, info, None, 0)
+        return self.layers.setdefault(shape, (layer, info.local_experts))
+
+    def layer(self, experts: int, layout: int = _abi.BY_EXPERT, top_k: int = 1) -> int:
+        """Returns a serry_ep with so many experts. It raises ValueError if there can be none."""
+        return self.steps.layer(layout, experts, top_k)
 
     def has_replicas(self) -> bool:
         if self.derive is not None or self.settings.placement is None:
@@ -159,7 +140,7 @@ class Channel:
 
     def forget(self, layers: Layers) -> None:
         while layers:
-            self.call(self.library.serry_ep_close, layers.popitem()[1])
+            self.call(self.library.serry_ep_close, layers.popitem()[1][0])
 
     @property
     def handle(self) -> int:
@@ -190,12 +171,6 @@ class Channel:
         if link is not None:
             link.close()
 
-    def follow(self, device: torch.device) -> None:
-        """Makes the library use a GPU's current stream."""
-        if (stream := self._stream_of(device)) != self._stream and self._base:
-            self.call(self.library.serry_ep_set_stream, self._base, stream)
-            self._stream = stream
-
     def info(self) -> _abi.Info:
         info = _abi.Info()
         self.call(self.library.serry_ep_describe, self._base, info, None, 0)
@@ -203,129 +178,27 @@ class Channel:
 
     def local_experts(self, experts: int) -> list[int]:
         info, ids = _abi.Info(), (ctypes.c_int32 * experts)()
-        self.call(self.library.serry_ep_describe, self.layer(Shape(experts=experts)), info, ids, experts)
+        self.call(self.library.serry_ep_describe, self.layer(experts), info, ids, experts)
         return ids[: info.local_experts]
 
     def _place(self) -> tuple[Group, int]:
-        """Returns that of the next step. A joiner cannot know how far the others have counted, so all begin anew where it enters."""
-        before = self._before_entry if self.backend.entry == self._entry else self.started
-        return self.group._replace(size=int(self.backend.ranks)), self.started - before + 1
+        """Returns that of the next step."""
+        return self.group._replace(size=int(self.backend.ranks)), self.steps.sequence()
 
-    def _begin(self, name: str, function: Any, *arguments: Any) -> tuple[Any, Callable[..., Step]]:
-        """Calls the function that begins a step. It returns its result, and the class of the step."""
-        if (entry := self.backend.entry) != self._entry:
-            self._entry, self._before_entry = entry, self.started
-        if not profiling():
-            return function(*arguments), Step
-        place = self._place()
-        return in_span(name, place, lambda: function(*arguments)), functools.partial(ProfiledStep, place)
+    def empty_step(self, experts: int) -> Step:
+        """Runs a dispatch without tokens, which fails unless all ranks have the same number of experts and the same settings."""
+        return self.steps.dispatch(_native.load().Batch(), experts, True, b"", None)[0]
 
-    def start(self, shape: Shape, batch: _abi.Batch) -> Step:
-        """Dispatches a batch. It waits for no peer, unless it must end the oldest step to make room."""
-        self._make_room()
-        if shape.device != _abi.CPU:
-            if self._unreserved:
-                self.prepare(shape.device)
-            self.follow(shape.device)
-        layer = self._base if batch.invalid else self.layer(shape)
-        handle, kind = self._begin("dispatch_send", self.make, self.library.serry_ep_dispatch, layer, batch)
-        return kind(self, handle, shape, batch.tokens)
+    def agreed_ranks(self, experts: int) -> tuple[int, int]:
+        """Gives all survivors the same ranks, as bits, and epoch after a failed step, which has no result."""
+        step = self.empty_step(experts)
+        step.combine("x", torch.empty((0, 1), dtype=torch.float32, device="cpu"), None, False, False, ())
+        return step.combined_from, step.epoch
 
-    def replay(self, shape: Shape, batch: _abi.Batch, result: _abi.Result) -> Step:
-        """Is start and Step.receive for a break in a graph, in one call of the library."""
-        if self.steps or _dropped_in_capture or not self._base:
-            self._make_room()
-        if self._unreserved:
-            self.prepare(shape.device)
-        if self._stream_of(shape.device) != self._stream:
-            self.follow(shape.device)
-        try:
-            layer = self.layer(shape)
-        except ValueError as error:
-            self.refuse(reason(error))
-        dispatch, arguments = self.library.serry_ep_replay_dispatch, (layer, batch, self._replayed, result, self._error)
-        is_usual = self.backend.entry == self._entry and not profiling()  # the GPU idles meanwhile, so each call counts
-        failed, kind = (dispatch(*arguments), Step) if is_usual else self._begin("dispatch", dispatch, *arguments)
-        if not self._replayed.value:
-            raise self._exception()
-        step = kind(self, self._replayed.value, shape, batch.tokens)
-        if failed:
-            step.receive()  # raises the same error, and ends the step
-        step.state, step.arrived, self.dispatch_ranks = State.RECEIVED, True, result.active
-        return step
-
-    def _make_room(self) -> None:
-        for _ in range(len(_dropped_in_capture)):
-            _dropped_in_capture.pop(0).drop()
-        if not self._base:
-            raise RuntimeError("serry.ep: the buffer was destroyed")
-        # A failed step keeps its place until earlier ones are over. One that is here with an error was interrupted.
-        while self.steps and (self.started - self.steps[0].number >= _DEPTH or self.steps[0].error):
-            self.steps[0].retire()
-
-    def agree(self, shape: Shape, statement: str = "the step had no tokens") -> bool:
-        """Runs a step without tokens, which fails unless all ranks have the same shape and settings.
-
-        It returns whether they have also made the same statement.
-        """
-        step = self.start(shape, _abi.Batch())
-        step.receive()
-        return step.abandon(statement)
-
-    def agreed_ranks(self, experts: int) -> _abi.Result:
-        """Gives all survivors the same ranks and epoch after a failed step, which has no result. It runs a step without tokens."""
-        step, nothing = self.start(Shape(experts=experts), _abi.Batch()), torch.empty((0, 1), dtype=torch.float32, device="cpu")
-        step.receive()
-        step.combine(nothing, None)
-        return step.result(nothing).result
-
-    def refuse(self, why: str) -> NoReturn:
+    def refuse(self, why: BaseException | str) -> NoReturn:
         """Takes the place of a dispatch: the step fails on all ranks."""
-        with contextlib.suppress(RankLost):
-            self.start(Shape(), _abi.Batch(invalid=c_text(why))).receive()
-        raise self.failure(why, Reason.INPUT)
-
-    def refuse_later(self, why: str) -> Step:
-        """Takes the place of a dispatch with a hook. The hook raises, as on the other ranks, so that all start the same steps."""
-        step = self.start(Shape(_abi.PADDED), _abi.Batch(invalid=c_text(why)))
-        step.pending = step.receive
-        return step
-
-    def refuse_combine(self, why: str) -> NoReturn:
-        """Takes the place of a combine whose step is not known: the oldest step fails, whether the others combine or skip it."""
-        steps = self.uncombined()
-        if not steps:
-            self.refuse(why)
-        steps[0].fail(why)
-
-    def failure(self, why: str, kind: Reason) -> StepFailed:
-        """Returns the exception for a step that this rank has given up."""
-        rank = self.backend.rank()
-        return StepFailed(f"serry.ep: group rank {rank} failed the step: {why}", rank, kind)
-
-    def uncombined(self) -> list[Step]:
-        return [step for step in self.steps if step.state < State.COMBINING]
-
-    def retire(self, before: Step | None = None, why: bytes = SKIPPED) -> None:
-        """Ends the steps that wait for a combine, up to one of them, so that a later one can be combined.
-
-        It raises if another rank has combined one of them: that rank's call fails, and it may never combine the later one.
-        """
-        for step in self.uncombined():
-            if step is before:
-                return
-            if (error := step.retire(why)) is not None:
-                self.orphan()
-                raise detached(error)
-
-    def orphan(self) -> None:
-        for step in self.steps:
-            step.orphaned = True
-
-    def drain(self) -> None:
-        """Ends all steps."""
-        while self.steps:
-            self.steps[0].retire()
+        self.steps.dispatch(_native.load().Batch.refused(c_text(why), False), 0, True, b"", None)
+        raise AssertionError("a refused dispatch has returned")
 
     def close(self) -> None:
         """Leaves the buffer without waiting for the other ranks. Steps in flight end with an error."""
@@ -334,13 +207,10 @@ class Channel:
         base, self._base = self._base, 0
         try:
             self.unlink()
-            self.sums.clear()
             self.configure(Settings())
             self.call(self.library.serry_ep_close, base)
         finally:
-            for step in list(self.steps):
-                step.error = step.error or RuntimeError("serry.ep: the buffer was destroyed")
-                step._release()
+            self.steps.closed()
             if self.own_world:
                 self.backend.shutdown()
 
@@ -349,7 +219,7 @@ class Channel:
         if not self._base or sys.is_finalizing() or os.getpid() != self._pid:
             return
         if _graphs.thread_is_capturing():  # freeing memory waits for the GPU, which would invalidate the capture
-            _dropped_in_capture.append(self)
+            _native.load().dropped_in_capture.append(self)  # the next dispatch of any buffer closes it
             return
         with contextlib.suppress(DistBackendError):
             self.close()

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import array
 import collections
-import ctypes
 import operator
 import weakref
 from collections.abc import Collection, Iterable
@@ -13,42 +11,21 @@ from typing import Any
 import torch
 
 from .. import _graphs
-from . import _abi
+from .._native import load
 
 IDS = (torch.int64, torch.int32)
 MAX_EXPERTS = 1 << 16
 MAX_HIDDEN = 1 << 24
-FP8_GROUP = 128
 
 
 def tensor(name: str, value: Any, dtypes: Collection[torch.dtype], *shape: int | str, on: torch.device | None = None) -> torch.Tensor:
     """Returns value as a contiguous tensor. A string in the shape names a dimension of any size. Without on, any device will do."""
-    if not isinstance(value, torch.Tensor):
-        raise ValueError(f"{name} must be a tensor, but is {'None' if value is None else 'a ' + type(value).__name__}")
-    if value.layout != torch.strided or (value.is_meta if on is None else value.device != on):
-        wanted = "the device cpu or a GPU" if on is None else f"the device {on}"
-        raise ValueError(f"{name} must be a dense tensor on {wanted}, but is on {value.device} with the layout {value.layout}")
-    if value.dtype not in dtypes:
-        raise ValueError(f"{name} must have the dtype {' or '.join(map(str, dtypes))}, but has {value.dtype}")
-    if (has := value.shape) != shape:
-        fits = len(has) == len(shape)
-        for i, want in enumerate(shape):
-            fits = fits and (type(want) is str or has[i] == want)
-        if not fits:
-            raise ValueError(f"{name} must have the shape [{', '.join(map(str, shape))}], but has {list(has)}")
-    return value if value.is_contiguous() else value.contiguous()
+    return load().tensor(name, value, tuple(dtypes), shape, on, False)
 
 
 def target(name: str, value: Any, dtypes: Collection[torch.dtype], *shape: int | str, on: torch.device | None = None) -> torch.Tensor:
     """Checks a tensor that is written in place."""
-    if tensor(name, value, dtypes, *shape, on=on) is not value:
-        raise ValueError(f"{name} must be contiguous")
-    return value
-
-
-def layer(value: Any) -> int:
-    """Returns serry_ep_batch.layer for a layer number or None."""
-    return 0 if value is None else number("layer", value, 0, 65534) + 1
+    return load().tensor(name, value, tuple(dtypes), shape, on, True)
 
 
 def number(name: str, value: Any, low: int, high: int = (1 << 31) - 1) -> int:
@@ -60,13 +37,6 @@ def number(name: str, value: Any, low: int, high: int = (1 << 31) - 1) -> int:
     raise ValueError(f"{name} must be an integer from {low} to {high}, but is {value!r}")
 
 
-def rows(x: Any, count: int | str = "tokens", on: torch.device | None = None) -> torch.Tensor:
-    """Returns x, which is not quantised."""
-    checked = tensor("x", x, _abi.DTYPES, count, "hidden", on=on)
-    number("the hidden size of x", checked.shape[1], 1, MAX_HIDDEN)
-    return checked
-
-
 def tokens(x: Any, count: int | str = "tokens", on: torch.device | None = None) -> tuple[torch.Tensor, torch.Tensor | None]:
     """Returns the rows of x and, if it is a pair, their scales. Rows of any one-byte type may have any scales, or none."""
     paired = isinstance(x, tuple | list) and len(x) == 2
@@ -75,7 +45,7 @@ def tokens(x: Any, count: int | str = "tokens", on: torch.device | None = None) 
         if paired:
             found = values.dtype if isinstance(values, torch.Tensor) else type(values).__name__
             raise ValueError(f"x[0] must have the dtype torch.float8_e4m3fn or another of one byte, but has {found}")
-        return rows(x, count, on), None
+        return load().rows(x, count, on), None
     values = tensor("x[0]" if paired else "x", values, (values.dtype,), count, "hidden", on=on)
     number("the hidden size of x", values.shape[1], 1, MAX_HIDDEN)
     if paired:
@@ -86,17 +56,12 @@ def tokens(x: Any, count: int | str = "tokens", on: torch.device | None = None) 
 
 def results(name: str, value: Any, count: tuple[int, ...], on: torch.device) -> torch.Tensor:
     """Returns the input of a combine, which has its own width and type."""
-    has: tuple[int, ...] = value.shape if isinstance(value, torch.Tensor) else ()
-    checked = tensor(name, value, _abi.DTYPES, *count, has[-1] if len(has) == len(count) + 1 else "hidden", on=on)
-    if not 0 < has[-1] <= MAX_HIDDEN:
-        raise ValueError(f"the last dimension of {name} must be from 1 to {MAX_HIDDEN}, but is {has[-1]}")
-    return checked
+    return load().results(name, value, count, on)
 
 
 def weights(value: Any, *shape: int | str, on: torch.device) -> torch.Tensor:
     """Returns topk_weights in float32."""
-    checked = tensor("topk_weights", value, _abi.DTYPES, *shape, on=on)
-    return checked if checked.dtype == torch.float32 else checked.float()
+    return load().weights(value, shape, on)
 
 
 def biases(value: Any, tokens: int, like: torch.Tensor) -> list[torch.Tensor]:
@@ -104,20 +69,6 @@ def biases(value: Any, tokens: int, like: torch.Tensor) -> list[torch.Tensor]:
     given = [b for b in (value if isinstance(value, tuple | list) else (value,)) if b is not None]
     checked = [tensor("bias", b, (like.dtype,), tokens, like.shape[-1], on=like.device) for b in given]
     return checked if len(checked) <= 2 else [checked[0], sum(checked[2:], checked[1])]
-
-
-def chosen_again(ids: torch.Tensor, weights: torch.Tensor, sent: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Matches the ids and weights of a combine with the ids of its dispatch, of which each token may name any, in any order.
-
-    Returns the weight of each dispatched choice, and on the host whether the combine leaves it out.
-    """
-    if ids.shape == sent.shape and ((ids == sent) | (ids == -1)).all():
-        return weights.where(ids != -1, 0), (ids == -1).cpu()
-    match = (ids[:, :, None] == sent[:, None, :]) & (ids[:, :, None] >= 0)
-    if not (match.any(2) | (ids == -1)).all():
-        raise ValueError("topk_idx differs from that of the dispatch: a token names an expert that it was not sent to")
-    match &= match.cumsum(2) == 1
-    return weights[:, :, None].where(match, 0).sum(1), ~match.any(1).cpu()
 
 
 def token_limit(value: Any, tokens: int, ranks: int) -> int:
@@ -128,26 +79,9 @@ def token_limit(value: Any, tokens: int, ranks: int) -> int:
     return limit
 
 
-def scales_of(hidden: int) -> int:
-    """Returns the number of FP8 scales of a row."""
-    return -(-hidden // FP8_GROUP)
-
-
 def topk_idx(value: Any, count: int | str, on: torch.device | None = None) -> torch.Tensor:
-    ids = tensor("topk_idx", value, IDS, count, "top_k", on=on)
-    number("the second dimension of topk_idx", ids.shape[1], 1, (1 << 16) - 1)
-    return ids if ids.dtype == torch.int64 else ids.long()
-
-
-def owners(value: Any, experts: int) -> ctypes.Array[ctypes.c_int32]:
-    """Returns serry_ep_batch.owners. The library checks that the ranks hold their experts."""
-    try:
-        ranks = array.array("i", value.tolist() if isinstance(value, torch.Tensor) else list(value))
-    except (TypeError, OverflowError) as error:
-        raise ValueError(f"owners must be a list of ranks: {error}") from None
-    if len(ranks) != experts:
-        raise ValueError(f"owners must have a rank or -1 for each of the {experts} experts, but has {len(ranks)}")
-    return (ctypes.c_int32 * experts).from_buffer(ranks)
+    """Returns the ids in int64."""
+    return load().topk_idx(value, count, on)
 
 
 def device(value: Any) -> torch.device | None:

@@ -77,7 +77,7 @@ class Elastic:
             x, topk_idx=ids, topk_weights=weights, expert_alignment=align, num_worst_tokens=fixed, num_experts=experts, do_expand=expand
         )
         counts = [-(-n // align) * align for n in native._counts]
-        sources, metadata = _tables.source_metadata(native._describe(native._step), limit, ids.shape[1], expand)
+        sources, metadata = _tables.source_metadata(native._step.origins(False), limit, ids.shape[1], expand)
         if fixed:
             metadata = torch.cat([metadata, metadata.new_full((self.num_ranks * limit - len(metadata), metadata.shape[1]), -1)])
         per_rank, per_expert, unaligned, metadata = _abi.upload(

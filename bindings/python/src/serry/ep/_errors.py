@@ -164,3 +164,8 @@ def exception(error: _abi.Error, rerun: bool) -> Exception:
         return errors.error_of(code, text, facts)
     failure: Exception = {Code.ARGUMENT: ValueError, Code.DEADLOCK: Deadlock}.get(code, DistBackendError)(text)
     return failure
+
+
+def c_text(why: BaseException | str) -> bytes:
+    """Returns a reason as the library takes it."""
+    return reason(why).encode(errors="replace").replace(b"\0", b" ") or b"no reason given"

@@ -13,7 +13,6 @@ from .. import _graphs
 from . import _abi, _lane_steps, _lanes
 from ._channel import Channel
 from ._lanes import Lanes, Link
-from ._shape import Shape
 
 
 class LaneSetup:
@@ -60,9 +59,9 @@ class LaneSetup:
             lanes.route(link, self._routes_by_mask)
             lanes.group = self._channel.group
 
-    def _agree_on_lanes(self, lanes: Lanes | None, shape: Shape) -> None:
+    def _agree_on_lanes(self, lanes: Lanes | None, experts: int) -> None:
         """Is the first comparison of the ranks' settings. It carries the offer, so that this costs no further step."""
-        if not self._channel.agree(shape, f"it is making a buffer {'with' if lanes else 'without'} steps in kernels"):
+        if not self._channel.empty_step(experts).abandon(f"it is making a buffer {'with' if lanes else 'without'} steps in kernels"):
             self._withdraw(lanes)
             return
         if lanes is None:

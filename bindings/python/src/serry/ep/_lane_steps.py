@@ -7,18 +7,22 @@ import ctypes
 import enum
 import functools
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch.distributed import DistBackendError
 
 from .. import _graphs
+from .._native import load
 from .._tracing import in_span, profiling, public
 from ..errors import ranks_of
 from . import _abi, _autograd, _checks, _lanes, _padded, _rows
 from ._kernels import event_after
 from ._lanes import Call, Lanes, Unsupported
 from ._padded import Combined, Dispatched, Hook
+
+if TYPE_CHECKING:
+    from .._torch import Batch
 
 #: The hidden size, top-k, largest number of tokens and local experts of the empty steps that announce something to all ranks.
 _HOST_PATH, _GROWTH = (8, 32, 1, 1), (16, 32, 1, 1)
@@ -176,18 +180,18 @@ def _aligned(rows: torch.Tensor) -> torch.Tensor:
     return rows if rows.data_ptr() % 16 == 0 else rows.clone()
 
 
-def _arguments(lanes: Lanes, request: _padded.Request, watch: Watch) -> _Arguments:
+def _arguments(lanes: Lanes, request: Batch, watch: Watch) -> _Arguments:
     """Returns the shape of a step, or raises Unsupported."""
-    rows, options = request.rows, request.options
+    rows, shape = request.rows, request.shape
     if rows.dtype != torch.bfloat16 or request.differentiable:
         raise Unsupported("x is not bfloat16, or requires a gradient")
     if rows.device != lanes.device or watch.active is not None and watch.active.device != lanes.device:
         raise Unsupported(f"x or active_ranks is not on {lanes.device}")
-    if request.block != request.ranks * request.limit:
+    if shape.block_rows != request.ranks * shape.max_tokens:
         raise Unsupported("rows_per_expert is given")
-    a = _Arguments(ranks=request.ranks, max_tokens=request.limit, local_experts=request.local, top_k=request.ids.shape[1])
+    a = _Arguments(ranks=request.ranks, max_tokens=shape.max_tokens, local_experts=request.local, top_k=request.ids.shape[1])
     a.tokens, a.hidden = rows.shape
-    a.fp8 = 1 + bool(options.round_scale) + bool(options.use_ue8m0) if options.use_fp8 else 0
+    a.fp8 = shape.fp8 + request.ue8m0
     a.stats_size = 0 if request.stats is None else request.stats.itemsize
     if _lanes.call(Call.FITS, lanes.handle, True, data=a)[0]:
         _grow(lanes, a, watch)
@@ -223,12 +227,12 @@ def _announce(lanes: Lanes, lane: int, watch: Watch, what: tuple[int, int, int, 
     hidden, top_k, limit, local = what
     x = torch.empty((0, hidden), dtype=torch.bfloat16, device=lanes.device)
     ids, weights = (x.new_empty((0, top_k), dtype=dtype) for dtype in (torch.int64, torch.float32))
-    request = _padded.Request(x, ids, limit, local, lanes.ranks, None, _padded.Options(False))
+    request = load().Batch.padded(x, ids, limit, local, lanes.ranks, None, None, False, False, False, False, None, None, None)
     if watch.active is not None:  # the host's path reports the losses
         watch = watch._replace(active=watch.active.to(lanes.device, copy=True))
     with contextlib.suppress(Unsupported):  # lanes that are too small for this can run no step
         step = Step(lanes, lane, _arguments(lanes, request, watch), captured=False)
-        rows, _, handle, _, _ = _start(step, request, watch, False, False, 2)
+        rows, _, handle, _, _ = _start(step, request, watch, False, 2)
         combine(lanes, _padded.Results(rows, ids, weights, handle, False, False, None), lambda: watch)
         lanes.drain()
         lanes.check()
@@ -244,9 +248,7 @@ def _fall_back(lanes: Lanes, watch: Watch, why: Unsupported) -> None:
         _announce(lanes, lane, watch)
 
 
-def dispatch(
-    lanes: Lanes, checked: Callable[[], tuple[_padded.Request, Watch]], column_major: bool, with_hook: bool, fields: int = 5
-) -> Dispatched | None:
+def dispatch(lanes: Lanes, checked: Callable[[], tuple[Batch, Watch]], with_hook: bool, fields: int = 5) -> Dispatched | None:
     """Returns the results of low_latency_dispatch, or None if the step must take the host's path.
 
     checked raises ValueError or Unsupported. fields is the length of the handle.
@@ -265,23 +267,24 @@ def dispatch(
     if (lane := _free_lane(lanes)) is None:
         lanes.check()
         raise RuntimeError(f"serry.ep: with {_lanes.VARIABLE}, at most two steps can be in flight: combine one, and call its hook")
-    return _start(Step(lanes, lane, a, _graphs.capturing(request.rows)), request, watch, column_major, with_hook, fields)
+    return _start(Step(lanes, lane, a, _graphs.capturing(request.rows)), request, watch, with_hook, fields)
 
 
-def _start(step: Step, request: _padded.Request, watch: Watch, column_major: bool, with_hook: bool, fields: int) -> Dispatched:
+def _start(step: Step, request: Batch, watch: Watch, with_hook: bool, fields: int) -> Dispatched:
     lanes, a = step.lanes, step.arguments
     lanes.check()
-    lanes.active, a.column_major = watch.active, column_major
+    lanes.active, a.column_major = watch.active, request.column_major
     if step.captured:
         lanes.keep_for_graph()
-    to = _padded.Destination(request, column_major)
-    scales = _padded.empty_scales(to.scales, True, column_major) if to.scales is not None and request.options.use_ue8m0 else to.scales
-    sources, ranges = to.counts.new_empty((request.local, request.block)), request.ids.new_empty((request.local, a.ranks))
-    outputs = {"out": to.rows, "scales": scales, "counts": to.counts, "stats": request.stats, "sources": sources, "ranges": ranges}
+    rows, scales, counts = request.blocks()
+    if request.ue8m0:
+        scales = request.empty_scales(True, request.column_major)
+    sources, ranges = counts.new_empty(rows.shape[:2]), request.ids.new_empty((request.local, a.ranks))
+    outputs = {"out": rows, "scales": scales, "counts": counts, "stats": request.stats, "sources": sources, "ranges": ranges}
     step.run(watch, x=_aligned(request.rows), ids=request.ids, **outputs)
     handle = LaneHandle((sources, ranges, a.max_tokens, a.hidden, a.ranks * a.local_experts)[:fields])
     handle.step, hook = step, step.finish_or_hook(with_hook)
-    return _rows.pair(to.rows, scales), to.counts, handle, event_after(sources), hook
+    return _rows.pair(rows, scales), counts, handle, event_after(sources), hook
 
 
 def combine(lanes: Lanes, results: _padded.Results, checked: Callable[[], Watch]) -> Combined:

@@ -220,7 +220,7 @@ class Repair:
         Call it between steps: after each :func:`serry.boundary`, before the next step. Then call :meth:`select` again.
         """
         s = self._status
-        self._channel.drain()
+        self._channel.steps.drain()
         if self._handle and (name := self._memory.moved()):
             self._drop()  # so that no copy uses the freed memory
             raise ValueError(f"serry.ep: the memory of {name} has moved, as after share_memory() or resize_(), so the Repair is closed")
@@ -298,7 +298,7 @@ class Repair:
             except BaseException as error:
                 errors.append(error)
 
-        self._channel.drain()
+        self._channel.steps.drain()
         self._synced = False
         self._channel.call(_library().serry_elastic_rewrite, self._open(), version, _Write(guarded), None)
         if errors:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from datetime import timedelta
 from types import SimpleNamespace
@@ -69,9 +70,8 @@ def backend_of(group: Any) -> tuple[Any, bool]:
 def stopping(group: Any) -> Callable[[], bool]:
     """Returns a function that tells whether a process group stops after a loss. That can change, for example when a model is sharded."""
     if (backend := _backend.native_group(group or dist.group.WORLD, _native.load())) is not None:
-        return lambda: bool(backend.stops)
-    stops: bool = _losses.from_environment() == "stop"
-    return lambda: stops
+        return functools.partial(getattr, backend, "stops")  # each step calls it, and this runs no Python
+    return functools.partial(bool, _losses.from_environment() == "stop")
 
 
 def _timeout(group: Any) -> timedelta:

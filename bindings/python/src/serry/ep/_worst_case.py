@@ -63,7 +63,7 @@ def dispatch(
         cell.rows = len(results[0])
         if cell.rows > worst:
             native = getattr(cell.live, "native", cell.live)
-            native._step.refuse(ValueError(f"the CUDA graph has room for {worst} rows, but {cell.rows} have arrived"))
+            native._step.refuse(f"the CUDA graph has room for {worst} rows, but {cell.rows} have arrived")
         for target, result, padding in zip(targets, results, (0, 0, -1, 0), strict=True):
             if target is not None:
                 target[: cell.rows] = result

@@ -1,0 +1,73 @@
+/* steps.h: what the torch adapter calls for dispatch and combine. It is private, and may change in any release.
+ *
+ * The library keeps the order of a layer's steps, so a program may skip a combine, repeat it, or leave a half unfinished.
+ * After an error a step is over, and each of its calls returns that error again. */
+#ifndef SERRY_STEPS_H
+#define SERRY_STEPS_H
+
+#include "serry_gpu.h"
+
+#ifdef __cplusplus
+extern "C" {
+#endif
+
+enum { SERRY_STEP_OVER, SERRY_STEP_SENT, SERRY_STEP_RECEIVED, SERRY_STEP_COMBINING };
+
+/* The program's memory for one step. Any call on the same layer may complete a half of it. So this struct must stay valid
+ * until the phase is SERRY_STEP_OVER, and the memory that a half writes until the phase has moved on. */
+typedef struct serry_step {
+  /* The program sets these. */
+  int32_t* counts; /* [local experts] on the host, or NULL */
+  void* scales; /* on the host, or NULL: gets the FP8 scales of the rows that arrive in blocks, in another layout */
+  uint32_t column_major, ue8m0; /* that layout */
+
+  /* The library sets these. */
+  serry_ep_output output; /* a copy of that of the combine */
+  serry_ep_step id; /* free it with serry_step_forget */
+  uint32_t phase, arrived, has_result, has_lost_rows;
+  serry_ep_rows rows; /* without what describes each row. On the host, x and scales of blocks are set before they arrive */
+  serry_ep_memory memory; /* the program takes it over: it keeps rows.x, or the memory of SERRY_STEPS_RESULTS */
+  serry_result result;
+} serry_step;
+
+enum serry_steps_verb {
+  /* These take a layer. */
+  SERRY_STEPS_DISPATCH, /* step, batch, earlier, located, wait */
+  SERRY_STEPS_REFUSE_ANY, /* why; the oldest step without a combine fails, or else the others' next dispatch */
+  SERRY_STEPS_SKIP_ALL, /* ends the steps that have no combine */
+  SERRY_STEPS_FINISH_COMBINES, /* waits for those that have one, and leaves their errors to their own calls */
+  SERRY_STEPS_DRAIN, /* ends all steps */
+
+  /* These take a step. */
+  SERRY_STEPS_ARRIVE, /* waits for the dispatch */
+  SERRY_STEPS_COMPLETE, /* waits for the half that was started last */
+  SERRY_STEPS_RESULTS, /* layer; on the host, it sets data to memory for the results */
+  SERRY_STEPS_COMBINE, /* layer, combine, wait */
+  SERRY_STEPS_REFUSE, /* why; takes the place of a combine */
+  SERRY_STEPS_ABANDON, /* why; ends it without a combine, and sets answer if all ranks have given that reason */
+  SERRY_STEPS_INTERRUPT, /* gives it up on this rank alone */
+  SERRY_STEPS_IDS, /* fills data with the dispatched ids, int32 [tokens][top_k] */
+  SERRY_STEPS_ORIGINS, /* fills data with the source, token and choice of each row, int32 [3][rows] */
+  SERRY_STEPS_FIRST_ORIGINS, /* the same, but with the rows of ranks that were lost since the first dispatch */
+};
+
+typedef struct serry_steps_call {
+  uint32_t verb, wait, located, answer;
+  serry_ep layer; /* with a step: one with combine_only, in case the step is over and must be dispatched again */
+  serry_step* step;
+  serry_ep_step earlier; /* not 0: the step whose routing is reused */
+  const serry_ep_batch* batch;
+  serry_ep_replayed_combine* combine; /* without dispatched */
+  const char* why;
+  void* data;
+  uint64_t started; /* set by each call: how many steps the layers have begun */
+} serry_steps_call;
+
+SERRY_API int serry_steps(serry_steps_call* call, serry_error* error);
+SERRY_API void serry_step_forget(serry_ep_step step); /* it never waits, and a step that is not over keeps its place */
+
+#ifdef __cplusplus
+}
+#endif
+
+#endif
