@@ -126,7 +126,8 @@ func (l *layer) send(c *C.serry_steps_call) error {
 	if err := l.begin(s, in); err != nil {
 		return err
 	}
-	if c.step.id = C.serry_ep_step(handles.add(s)); c.step.id == 0 {
+	c.step.id = C.serry_ep_step(handles.add(s))
+	if c.step.id == 0 {
 		return s.failed(errHandles)
 	}
 	if in.Routing == nil {

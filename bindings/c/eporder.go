@@ -93,11 +93,19 @@ func (o *order) refuseDispatch(why error) error {
 }
 
 // refuseAny takes the place of a combine whose step is not known. The oldest fails, whether the others combine or skip it.
+// They would skip a failed orphan without an error, and wait in a later combine. So the step after an orphan fails too.
 func (o *order) refuseAny(why error) error {
-	if s := o.uncombined(); s != nil {
-		return s.fail(why)
+	s := o.uncombined()
+	if s == nil {
+		return o.refuseDispatch(why)
 	}
-	return o.refuseDispatch(why)
+	err := s.fail(why)
+	for s.orphaned && o.uncombined() != nil {
+		s = o.uncombined()
+		_ = s.fail(why)
+	}
+	o.orphanAll()
+	return err
 }
 
 // uncombined returns the oldest step without a combine, or nil.

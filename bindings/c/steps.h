@@ -17,8 +17,8 @@ enum { SERRY_STEP_OVER, SERRY_STEP_SENT, SERRY_STEP_RECEIVED, SERRY_STEP_COMBINI
  * until the phase is SERRY_STEP_OVER, and the memory that a half writes until the phase has moved on. */
 typedef struct serry_step {
   /* The program sets these. */
-  int32_t* counts; /* [local experts] on the host, or NULL */
-  void* scales; /* on the host, or NULL: gets the FP8 scales of the rows that arrive in blocks, in another layout */
+  int32_t *counts; /* [local experts] on the host, or NULL */
+  void *scales; /* on the host, or NULL: gets the FP8 scales of the rows that arrive in blocks, in another layout */
   uint32_t column_major, ue8m0; /* that layout */
 
   /* The library sets these. */
@@ -54,16 +54,16 @@ enum serry_steps_verb {
 typedef struct serry_steps_call {
   uint32_t verb, wait, located, answer;
   serry_ep layer; /* with a step: one with combine_only, in case the step is over and must be dispatched again */
-  serry_step* step;
+  serry_step *step;
   serry_ep_step earlier; /* not 0: the step whose routing is reused */
-  const serry_ep_batch* batch;
-  serry_ep_replayed_combine* combine; /* without dispatched */
-  const char* why;
-  void* data;
+  const serry_ep_batch *batch;
+  serry_ep_replayed_combine *combine; /* without dispatched */
+  const char *why;
+  void *data;
   uint64_t started; /* set by each call: how many steps the layers have begun */
 } serry_steps_call;
 
-SERRY_API int serry_steps(serry_steps_call* call, serry_error* error);
+SERRY_API int serry_steps(serry_steps_call *call, serry_error *error);
 SERRY_API void serry_step_forget(serry_ep_step step); /* it never waits, and a step that is not over keeps its place */
 
 #ifdef __cplusplus

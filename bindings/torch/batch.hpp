@@ -15,7 +15,9 @@ inline bool in_graph(const at::Tensor& t) { return t.defined() && t.requires_gra
 // weak returns a tensor over the same memory that does not keep it allocated.
 inline at::Tensor weak(const at::Tensor& t) {
   if (!t.defined()) return t;
-  return t.numel() ? at::from_blob(t.data_ptr(), t.sizes(), t.strides(), [](void*) {}, t.options(), t.device()) : at::empty_like(t);
+  return t.numel() ? at::from_blob(
+                         t.data_ptr(), t.sizes(), t.strides(), [](void*) {}, t.options(), t.device())
+                   : at::empty_like(t);
 }
 
 struct Batch {

@@ -15,7 +15,8 @@ using Types = c10::ArrayRef<at::ScalarType>;
 using Size = std::variant<int64_t, std::string_view>; // a name stands for any size
 using Shape = c10::ArrayRef<Size>;
 
-constexpr at::ScalarType RowTypes[] = {at::kFloat, at::kBFloat16, at::kHalf}, IdTypes[] = {at::kLong, at::kInt}; // the former as serry_dtype
+constexpr at::ScalarType RowTypes[] = {at::kFloat, at::kBFloat16, at::kHalf},
+                         IdTypes[] = {at::kLong, at::kInt}; // the former as serry_dtype
 constexpr int64_t MaxHidden = 1 << 24;
 
 template <class... Parts> [[noreturn]] void refuse(const Parts&... parts) { throw py::value_error(c10::str(parts...)); }

@@ -13,7 +13,8 @@ namespace serry {
 
 // view returns a tensor that keeps owner alive. Its storage can be resized like any other, which lets go of owner.
 inline at::Tensor view(const void* address, at::ScalarType type, at::IntArrayRef shape, std::shared_ptr<void> owner) {
-  auto t = at::from_blob(const_cast<void*>(address), shape, [owner = std::move(owner)](void*) {}, at::device(at::kCPU).dtype(type));
+  auto t = at::from_blob(
+      const_cast<void*>(address), shape, [owner = std::move(owner)](void*) {}, at::device(at::kCPU).dtype(type));
   auto* storage = t.storage().unsafeGetStorageImpl();
   storage->set_allocator(c10::GetAllocator(at::kCPU));
   storage->set_resizable(true);

@@ -91,7 +91,9 @@ class Steps {
   void closed() { root_ = 0, sums = std::make_shared<SumMemory>(), sweep(); }
 
   serry_ep root() const { return root_ ? root_ : channel.attr("handle").cast<serry_ep>(); } // which raises after the end
-  bool has_hooks() const { return std::ranges::any_of(open_, [](auto& s) { return s->phase != SERRY_STEP_RECEIVED; }); }
+  bool has_hooks() const {
+    return std::ranges::any_of(open_, [](auto& s) { return s->phase != SERRY_STEP_RECEIVED; });
+  }
 
   // sequence returns the next step's number. A joiner cannot know how far the others have counted, so all begin anew where it enters.
   uint64_t sequence() {
@@ -248,12 +250,17 @@ class Step {
     serry_ep_combine_options options = {.size = sizeof options, .dtype = row_type(y.scalar_type()), .mark = s->differentiated};
     const bool is_own = y.data_ptr() == s->rows.x || y.data_ptr() == address(s->results);
     options.hidden = y.size(-1), options.copy = is_own && !steps_.lends && !a.zero_copy, options.unsummed = a.unsummed;
-    options.skip = a.skip ? address<uint8_t>(*a.skip) : nullptr, options.sums = may_write_early && !s->device.is_cpu() ? address(sums) : nullptr;
+    options.skip = a.skip ? address<uint8_t>(*a.skip) : nullptr,
+    options.sums = may_write_early && !s->device.is_cpu() ? address(sums) : nullptr;
     for (size_t i = 0; i < a.biases.size(); i++) options.bias[i] = address(a.biases[i]);
     s->report.resize(tokens * (top_k + 1) + 1);
-    const serry_ep_output output = {.size = sizeof output, .y = address(sums), .lost_mass = reinterpret_cast<float*>(&s->report[tokens * top_k]),
-                                    .missing_experts = s->report.data(), .marked = &s->report.back()};
-    serry_ep_replayed_combine half = {sizeof half, 0, &options, address(y), address<float>(weights), address<int64_t>(ids), nullptr, &output};
+    const serry_ep_output output = {.size = sizeof output,
+                                    .y = address(sums),
+                                    .lost_mass = reinterpret_cast<float*>(&s->report[tokens * top_k]),
+                                    .missing_experts = s->report.data(),
+                                    .marked = &s->report.back()};
+    serry_ep_replayed_combine half = {sizeof half,           0,       &options, address(y), address<float>(weights),
+                                      address<int64_t>(ids), nullptr, &output};
     serry_steps_call c = {.verb = SERRY_STEPS_COMBINE, .wait = a.wait && s->place.is_none(), .layer = layer_for_repeat(), .step = s.get()};
     c.combine = &half;
     steps_.hold(s), in_span("combine_send", s->place, [&] { steps_.call(c, s.get()); });

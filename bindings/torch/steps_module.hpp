@@ -91,20 +91,23 @@ template <class Mask> void bind_steps(py::module_& m, Mask mask) {
       .def_static("by_expert", Batch::by_expert)
       .def_static("padded", Batch::padded)
       .def_static("refused", Batch::refused)
-      .def_static("flat", [](uint32_t layout, uint32_t align, at::Tensor ids, handle layer, at::Tensor x, Maybe scales, Maybe weights, Maybe extra) {
-        Batch b;
-        b.shape.layout = layout, b.shape.align = align, b.layer = checks::layer(layer);
-        b.load(x, scales, weights, extra), b.route(ids);
-        return b;
-      })
-      .def_static("again", [](const Step& step, handle layer, at::Tensor x, Maybe scales, Maybe weights, Maybe extra, bool plain, bool rowless) {
-        Batch b;
-        const auto& old = step.s->shape;
-        b.shape.layout = old.layout, b.shape.align = old.align, b.shape.top_k = old.top_k, b.shape.max_tokens = old.max_tokens;
-        b.shape.block_rows = old.block_rows, b.shape.renormalise = !plain, b.shape.combine_only = rowless;
-        b.tokens = step.s->tokens, b.layer = checks::layer(layer), b.load(x, scales, weights, extra);
-        return b;
-      })
+      .def_static(
+          "flat",
+          [](uint32_t layout, uint32_t align, at::Tensor ids, handle layer, at::Tensor x, Maybe scales, Maybe weights, Maybe extra) {
+            Batch b;
+            b.shape.layout = layout, b.shape.align = align, b.layer = checks::layer(layer);
+            b.load(x, scales, weights, extra), b.route(ids);
+            return b;
+          })
+      .def_static("again",
+                  [](const Step& step, handle layer, at::Tensor x, Maybe scales, Maybe weights, Maybe extra, bool plain, bool rowless) {
+                    Batch b;
+                    const auto& old = step.s->shape;
+                    b.shape.layout = old.layout, b.shape.align = old.align, b.shape.top_k = old.top_k, b.shape.max_tokens = old.max_tokens;
+                    b.shape.block_rows = old.block_rows, b.shape.renormalise = !plain, b.shape.combine_only = rowless;
+                    b.tokens = step.s->tokens, b.layer = checks::layer(layer), b.load(x, scales, weights, extra);
+                    return b;
+                  })
       .def_readonly("shape", &Batch::shape)
       .def_readonly("rows", &Batch::rows)
       .def_readonly("ids", &Batch::ids)
@@ -123,11 +126,12 @@ template <class Mask> void bind_steps(py::module_& m, Mask mask) {
   py::class_<Steps>(m, "Steps")
       .def(py::init<handle, c10::intrusive_ptr<Backend>, serry_ep, uintptr_t, bool>())
       .def("dispatch", dispatch)
-      .def("layer", [](const Steps& steps, uint32_t layout, uint32_t experts, uint32_t top_k) {
-        auto shape = Batch().shape;
-        shape.layout = layout, shape.experts = experts, shape.top_k = top_k;
-        return steps.layer(shape).first;
-      })
+      .def("layer",
+           [](const Steps& steps, uint32_t layout, uint32_t experts, uint32_t top_k) {
+             auto shape = Batch().shape;
+             shape.layout = layout, shape.experts = experts, shape.top_k = top_k;
+             return steps.layer(shape).first;
+           })
       .def("refuse_any", [](Steps& steps, const char* why) { steps.root(), steps.call_on_all(SERRY_STEPS_REFUSE_ANY, why); })
       .def("skip_all", [](Steps& steps) { steps.call_on_all(SERRY_STEPS_SKIP_ALL); })
       .def("finish_combines", [](Steps& steps) { steps.call_on_all(SERRY_STEPS_FINISH_COMBINES); })
@@ -146,33 +150,42 @@ template <class Mask> void bind_steps(py::module_& m, Mask mask) {
   field("awaits_combine", [](S s) { return s.phase == SERRY_STEP_RECEIVED; });
   field("has_lost_rows", [](S s) { return s.has_lost_rows != 0; });
   field("differentiated", [](S s) { return s.differentiated; }), field("marked", [](S s) { return s.has_result && s.report.back(); });
-  field("dispatched_to", [mask](S s) { return mask(s.rows.active); }), field("combined_from", [mask](S s) { return mask(s.result.active); });
+  field("dispatched_to", [mask](S s) { return mask(s.rows.active); }),
+      field("combined_from", [mask](S s) { return mask(s.result.active); });
   field("epoch", [](S s) { return s.result.epoch; }), field("host_counts", [](S s) { return s.host_counts; });
   field("missing_experts", [](S s) { return copy_of(s.report.data(), {s.tokens, s.shape.top_k}, at::kInt); });
   field("lost_weight", [](S s) { return copy_of(&s.report[s.tokens * s.shape.top_k], {s.tokens}, at::kFloat); });
   step.def_readonly("channel", &Step::channel)
       .def("absent", [](Step& x, bool in_combine) { return absent(*x.s, in_combine ? x.s->result.active : x.s->rows.active); })
       .def("counts", [](Step& x, int by_source) { return counts(*x.s, by_source); })
-      .def("ids", [](Step& x) { return read(x.s->id, SERRY_STEPS_IDS, {x.s->tokens, x.s->shape.top_k}); })
+      .def("ids",
+           [](Step& x) {
+             return read(x.s->id, SERRY_STEPS_IDS, {x.s->tokens, x.s->shape.top_k});
+           })
       .def("origins", [](Step& x, bool first) { return origins(*x.s, first); })
-      .def("choices", [](Step& x) {
-        const std::array<int64_t, 2> shape = {x.s->rows.rows, x.s->shape.top_k};
-        return std::pair(copy_of(x.s->rows.top_k_experts, shape, at::kInt), copy_of(x.s->rows.top_k_weights, shape, at::kFloat));
-      })
-      .def("when_arrived", [](Step& x, py::object f, bool with_origins) {
-        const auto run = [f, with_origins, s = x.s.get()] { with_origins ? f(origins(*s, true)) : f(); };
-        if (x.s->arrived) run();
-        else if (x.s->phase == SERRY_STEP_SENT) x.s->on_arrival.push_back(run);
-      })
+      .def("choices",
+           [](Step& x) {
+             const std::array<int64_t, 2> shape = {x.s->rows.rows, x.s->shape.top_k};
+             return std::pair(copy_of(x.s->rows.top_k_experts, shape, at::kInt), copy_of(x.s->rows.top_k_weights, shape, at::kFloat));
+           })
+      .def("when_arrived",
+           [](Step& x, py::object f, bool with_origins) {
+             const auto run = [f, with_origins, s = x.s.get()] { with_origins ? f(origins(*s, true)) : f(); };
+             if (x.s->arrived) run();
+             else if (x.s->phase == SERRY_STEP_SENT) x.s->on_arrival.push_back(run);
+           })
       .def("arrive", [](Step& x) { x.wait(false); })
       .def("complete", [](Step& x) { x.wait(true); })
       .def("results", &Step::results)
-      .def("combine", [](Step& x, const char* name, handle y, handle weights, bool linked, bool unsummed, std::vector<at::Tensor> biases) {
-        return x.combine({.name = name, .x = y, .weights = weights, .linked = linked, .unsummed = unsummed, .biases = std::move(biases)});
-      })
-      .def("combine_blocks", [](Step& x, handle y, handle ids, handle weights, handle out, bool linked, bool wait, bool zero_copy, Maybe skip) {
-        return x.combine({"x", y, weights, ids, out, linked, wait, zero_copy, false, skip});
-      })
+      .def("combine",
+           [](Step& x, const char* name, handle y, handle weights, bool linked, bool unsummed, std::vector<at::Tensor> biases) {
+             return x.combine(
+                 {.name = name, .x = y, .weights = weights, .linked = linked, .unsummed = unsummed, .biases = std::move(biases)});
+           })
+      .def("combine_blocks",
+           [](Step& x, handle y, handle ids, handle weights, handle out, bool linked, bool wait, bool zero_copy, Maybe skip) {
+             return x.combine({"x", y, weights, ids, out, linked, wait, zero_copy, false, skip});
+           })
       .def("refuse", [](Step& x, const char* why) { x.call(SERRY_STEPS_REFUSE, why); })
       .def("abandon", [](Step& x, const char* why) { return x.call(SERRY_STEPS_ABANDON, why).answer != 0; })
       .def("interrupt", [](Step& x) { x.call(SERRY_STEPS_INTERRUPT); });

@@ -47,10 +47,7 @@ def overview(rows: list[Any], sizes: list[int]) -> Table:
     return table
 
 
-@benchmark(
-    f"{BENCH} peers --ranks 2,4 --who serry-go,serry-c,serry-python,gloo,{','.join(MPIS)}"
-    " --report build/peers/report.md --json -"
-)
+@benchmark(f"{BENCH} peers --ranks 2,4 --who serry-go,serry-c,serry-python,gloo,{','.join(MPIS)} --report build/peers/report.md --json -")
 def collectives(runs: list[Any]) -> dict[str, Table]:
     rows, sizes = usual_forms(runs[0]), runs[0]["args"]["bytes"]
     two, four = select(rows, ranks=2), select(rows, ranks=4)
@@ -83,10 +80,7 @@ def sharing(runs: list[Any]) -> Table:
     return [["case", "time"], idle, *([bar["what"], duration(bar["measured_ns"])] for bar in runs[1]["bars"])]
 
 
-HOSTS = (
-    f"{BENCH} collectives --ranks 6 --hosts 3 --rate 1gbit --bytes 1536KiB"
-    f" --ops {','.join(OPERATIONS[:4])} --json -"
-)
+HOSTS = f"{BENCH} collectives --ranks 6 --hosts 3 --rate 1gbit --bytes 1536KiB --ops {','.join(OPERATIONS[:4])} --json -"
 
 
 @benchmark(HOSTS, f"SERRY_PLAN=slices {HOSTS}")
@@ -128,11 +122,14 @@ def ep_shared_cores(runs: list[Any]) -> Table:
     return steps(runs)
 
 
-@benchmark(f"{BENCH} ep --python {PYTHON} --ranks 2 --json -")
+@benchmark(*(f"{BENCH} ep --python {PYTHON} --ranks 2 --tokens {tokens} --json -" for tokens in (1, 16, 128)))
 def ep_python(runs: list[Any]) -> Table:
-    (case,) = runs[0]["rows"]["cases"]
-    times = [duration(case[key]) for key in ("low_latency_ns", "go_ns", "gloo_ns")]
-    return [["ranks", "the low-latency calls", "Go", "gloo"], [str(case["ranks"]), *times]]
+    table: Table = [["tokens", "the low-latency calls", "Go", "gloo", "those calls ÷ Go", "`run` ÷ Go"]]
+    for tokens, run in zip(("1", "16", "128"), runs, strict=True):
+        (case,) = run["rows"]["cases"]
+        times = [duration(case[key]) for key in ("low_latency_ns", "go_ns", "gloo_ns")]
+        table.append([tokens, *times, number(case["low_latency_over_go"]), number(case["run_over_go"])])
+    return table
 
 
 @benchmark("go test ./ep -run '^$' -bench Overlap/PerRank")

@@ -331,8 +331,8 @@ def test_create_elastic(meeting):
 @program
 def returns_after_a_death(rank, size, call):
     """Rank 2 dies after a call. Rank 1 has returned from it by then, but rank 0 is still inside when it learns of the death."""
-    from mooncake.ep import Buffer
     from mooncake._ep_session import Session
+    from mooncake.ep import Buffer
 
     group, store = begin(rank, size)[1], signal()
     b, mask = ref.batch(rank), torch.ones(3, dtype=torch.int32)
@@ -555,3 +555,33 @@ def returns_on_gloo(rank):
 
 def test_update_ep_member_brings_a_late_rank_back_on_gloo():
     run(returns_on_gloo, 3, backend="gloo", env={"SERRY_FR_DIR": "off"})
+
+
+@program
+def counts_its_calls(rank, size):
+    from mooncake.ep import Buffer
+
+    group, b, mask = begin(rank, size)[1], ref.batch(rank), torch.ones(size, dtype=torch.int32)
+    y = torch.zeros(L, size * N, b.x.shape[1], dtype=b.x.dtype)
+    of_group, of_store = sglang_buffer(group), Buffer.create_elastic(rank=rank, tcp_store_group=signal())
+    of_store.update_memory_buffers(size, L)
+    of_store.connect_ranks(range(size))
+
+    def with_mask():
+        _, _, handle, _, hook = of_group.dispatch(b.x, b.ids, mask, N, size * L, -1, return_recv_hook=True)
+        hook()
+        of_group.combine(y, b.ids, b.weights, mask, -1, handle, return_recv_hook=True)[2]()
+
+    def elastic():
+        _, _, handle, _, hook = of_store.dispatch(b.x, b.ids, N, return_recv_hook=True)
+        hook()
+        of_store.combine(y, b.ids, b.weights, handle, return_recv_hook=True)[2]()
+
+    return ref.python_calls(with_mask), ref.python_calls(elastic)
+
+
+def test_a_step_makes_few_python_calls(meeting):
+    with meeting.start(counts_its_calls, 3) as ranks:
+        for names in ranks.results()[0]:
+            print("Python calls:", len(names))
+            assert 0 < len(names) <= 40, " ".join(names)

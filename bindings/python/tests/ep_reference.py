@@ -1,5 +1,6 @@
 """Dispatch and combine in plain torch, in one process, and the inputs of every rank, which any rank can generate."""
 
+import sys
 from dataclasses import dataclass
 
 import torch
@@ -114,3 +115,13 @@ def equal(got, want):
     if got.dtype.itemsize == 1:
         got, want = got.view(torch.uint8), want.view(torch.uint8)
     assert torch.equal(got, want), f"{(got != want).sum()} of {got.numel()} elements differ"
+
+
+def python_calls(step):
+    """Returns the Python functions that a step calls once it has run before, without the step itself."""
+    names = []
+    step()
+    sys.setprofile(lambda frame, event, _: event == "call" and names.append(frame.f_code.co_qualname))
+    step()
+    sys.setprofile(None)
+    return names[1:]

@@ -127,7 +127,7 @@ def low_latency_calls(rank, device):
         if hook:
             hook()
         used = {name: n - before[name] for name, n in gpu_torch.driver(rank).counts().items()}
-        assert step < 6 or used["waits"] <= 5 and used["calls"] - used["polls"] <= 80 and used["peer_bytes"] == 0, used
+        assert step < 6 or used["waits"] <= 4 and used["calls"] - used["polls"] <= 80 and used["peer_bytes"] == 0, used
     torch.testing.assert_close(out.cpu()[:, 0].float(), weights.cpu().sum(1), rtol=1e-2, atol=0)
     assert counts.cpu().sum() > 0 and rows[0].shape == y.shape
 
@@ -151,7 +151,7 @@ def host_costs(rank, device):
 
 
 @gpu_torch.simulated
-def test_a_low_latency_step_takes_five_waits_and_a_prefill_step_eight(run):  # noqa: F811
+def test_a_low_latency_step_takes_four_waits_and_a_prefill_step_eight(run):  # noqa: F811
     run(host_costs, 8)
 
 

@@ -134,7 +134,9 @@ class Session:
         handle.session, handle.native = self, native
         return received, counts, handle, event, hook
 
-    def dispatch(self, x: Any, topk_idx: Any, sizes: Sizes, options: _padded.Options, later: bool, after: OnLoss, fields: int) -> Dispatched:
+    def dispatch(
+        self, x: Any, topk_idx: Any, sizes: Sizes, options: _padded.Options, later: bool, after: OnLoss, fields: int
+    ) -> Dispatched:
         """Runs an eager dispatch, whose handle has so many fields."""
         try:
             try:

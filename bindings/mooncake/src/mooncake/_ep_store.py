@@ -314,7 +314,9 @@ class StoreBuffer:
         options, later, limit = (use_fp8, round_scale, use_ue8m0, *stats, None), return_recv_hook, num_max_dispatch_tokens_per_rank
         sizes = functools.partial(self._sizes, num_experts, limit)
         if self._lanes is not None and (lanes := self._linked_lanes(x)):
-            results = _lane_steps.dispatch(lanes, lambda: (batch_of(x, topk_idx, sizes([self.rank]), options), _lane_steps.Watch()), later, 4)
+            results = _lane_steps.dispatch(
+                lanes, lambda: (batch_of(x, topk_idx, sizes([self.rank]), options), _lane_steps.Watch()), later, 4
+            )
             if results:
                 return results
         if load().capturing(x):

@@ -136,7 +136,7 @@ class Buffer:
     def _session_for(self, mask: torch.Tensor, timeout: float | None) -> Session:
         """Returns the session of a dispatch."""
         # The group's own mask may show a loss that only this rank knows of. Such a rank stays in the step, which reports it on all.
-        gone = self.group.gone() if isinstance(self.group, Group) and mask is self.group.mirror else 0
+        gone = self.group.gone() if mask is getattr(self.group, "mirror", None) else 0
         if not mask.is_cpu:
             mask = self._last.buffer._channel.fetch(mask) if self._last is not None and self._last.backend.open else mask.cpu()
         unmasked = gone | sum(itertools.compress(_BITS, mask.tolist()))

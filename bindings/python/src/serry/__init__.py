@@ -25,6 +25,17 @@ def _needs_torch_interface() -> bool:
     return not is_command and importlib.util.find_spec("torch") is not None
 
 
+def _version() -> str:
+    from importlib import metadata  # it takes longer to import than the command takes to start
+
+    try:
+        return metadata.version("serry")
+    except metadata.PackageNotFoundError:  # a source tree
+        return "unknown"
+
+
+__version__: str
+
 if TYPE_CHECKING or _needs_torch_interface():
     from . import _losses, ep, eplb, errors, weights
     from ._backend import Options
@@ -57,6 +68,8 @@ if TYPE_CHECKING or _needs_torch_interface():
     else:
 
         def __getattr__(name: str) -> Any:
+            if name == "__version__":
+                return _version()
             if name == "transformers":  # it needs the package of that name
                 return importlib.import_module(".transformers", __name__)
             if name != "RankLost":
@@ -70,6 +83,8 @@ if TYPE_CHECKING or _needs_torch_interface():
 else:
 
     def __getattr__(name: str) -> Any:
+        if name == "__version__":
+            return _version()
         if name in __all__:
             raise ModuleNotFoundError(f"serry.{name} needs PyTorch: pip install torch", name="torch")
         raise AttributeError(f"module 'serry' has no attribute {name!r}")

@@ -198,7 +198,11 @@ def check_tools() -> tuple[list[str], Path]:
 def compile_parts(root: Path, torch: Path, objects: Path) -> list[Path]:
     """Compiles what is not yet in the folder objects; of torch only the headers and version.py are needed."""
     compiler, include = check_tools()
-    theirs = [torch / "include", torch / "include/torch/csrc/api/include", include]
+    # conda-forge's torch has its headers in the environment's own include folder, and links to only some of them.
+    roots = [torch / "include"]
+    if torch.is_relative_to(sys.prefix) and Path(sys.prefix, "include/torch/csrc").is_dir():
+        roots.append(Path(sys.prefix, "include"))
+    theirs = [*(folder for d in roots for folder in (d, d / "torch/csrc/api/include")), include]
     folders = [f"-I{root / 'torch'}", f"-I{root / 'c'}", *(f"-isystem{d}" for d in theirs)]
     files = sources(root)
     headers = [p for p in files if p.suffix != ".cpp"]

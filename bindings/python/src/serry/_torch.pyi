@@ -66,7 +66,7 @@ class Settings:
     engine: int
     load_experts: int
 
-class Work(dist.Work):
+class Work(dist.Work):  # type: ignore[misc]
     """What every operation of the backend returns. Its properties wait for the end of the operation."""
 
     @property
@@ -81,7 +81,7 @@ class EndedWork(Work): ...
 class PendingWork(Work):
     def get_future(self) -> torch._C.Future[Any]: ...
 
-class CoalescedWork(dist.Work):
+class CoalescedWork(dist.Work):  # type: ignore[misc]
     def get_future(self) -> torch._C.Future[Any]: ...
 
 class Reservation:
@@ -90,7 +90,7 @@ class Reservation:
     @property
     def first(self) -> bool: ...
 
-class Backend(_C10dBackend):
+class Backend(_C10dBackend):  # type: ignore[misc]
     @staticmethod
     def join(store: dist.Store | None, rank: int, size: int, settings: Settings) -> Backend: ...
     @staticmethod

@@ -195,7 +195,9 @@ def _laid_out(received: Any, column_major: bool) -> Any:
 def _reduced_on_this_rank(x: Any, handle: EPHandle) -> Any:
     """Rounds as DeepEP does with allow_multiple_reduction: a token's last row gets the sum of its rows here, and the others zero."""
     try:
-        rows = _checks.results("x", x, (worst,) if (worst := handle.native._worst_rows) else handle.native._step.row_shape, handle.topk_idx.device)
+        rows = _checks.results(
+            "x", x, (worst,) if (worst := handle.native._worst_rows) else handle.native._step.row_shape, handle.topk_idx.device
+        )
     except ValueError:
         return x  # to be refused on all ranks
     # The indexes are made on the host, because each search on a GPU would wait for its stream.

@@ -147,6 +147,7 @@ class Buffer(serry.ep.Buffer):
             return super().low_latency_dispatch(x, topk_idx, num_max_dispatch_tokens_per_rank, num_experts, *args, **kwargs)
         self._readmit()
         masked = self._masked_experts(num_experts) if self._masked else None
+        handle: Any
         received, counts, handle, event, hook = super().low_latency_dispatch(
             x, topk_idx if masked is None else _without(topk_idx, masked), num_max_dispatch_tokens_per_rank, num_experts, *args, **kwargs
         )

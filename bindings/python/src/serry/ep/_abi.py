@@ -54,8 +54,8 @@ class Config(_Sized):
     _fields_ = [
         *_fields(c_uint32, "dtype experts top_k hidden max_tokens max_rows align steps replicas"),
         ("placement", c_void_p),
-        *_fields(c_uint32, "places strict renormalise joining policy layout fp8 gpu extra_bytes"),
-        ("further_extra_bytes", c_uint32 * (_MAX_EXTRA - 1)),
+        *_fields(c_uint32, "places strict renormalise joining policy layout fp8 gpu"),
+        ("extra_bytes", c_uint32 * _MAX_EXTRA),
         *_fields(c_uint32, "block_rows combine_only encoding quiet"),
     ]
 

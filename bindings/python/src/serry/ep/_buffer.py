@@ -16,7 +16,7 @@ from . import _abi, _autograd, _checks, _eager, _lane_steps, _low_latency, _padd
 from ._abi import pointer
 from ._base import BufferBase
 from ._errors import Rerun, StepFailed, c_text, is_interrupt, reason
-from ._handle import Handle, mistake, step_of
+from ._handle import Handle, handle_of, mistake, step_of
 from ._kernels import Config, EventOverlap, event_after, wait_for
 from ._lanes import Unsupported
 from ._padded import Hook
@@ -162,7 +162,7 @@ class Buffer(BufferBase):
         step, received, _, extra, _ = got = self._channel.steps.dispatch(batch, experts, True, b"", None)
         if 0 < worst < len(received):
             step.refuse(f"num_worst_tokens is {worst}, but {len(received)} rows have arrived")
-        handle = Handle(step)
+        handle = handle_of(step)
         handle._worst_rows = worst
         handle._counts = step.counts(0) if announced is None else _rows.announced_counts(handle, extra, self.local_experts(experts))
         counts = [] if worst else None if by_rank and announced is None else [-(-n // align) * align for n in handle._counts]
@@ -434,7 +434,7 @@ class Buffer(BufferBase):
         self, batch: Batch, count: int, weights: Any, experts: Callable[[torch.Tensor, Any], torch.Tensor], sources: int
     ) -> tuple[torch.Tensor, Handle]:
         step, received, _, _, _ = self._channel.steps.dispatch(batch, count, True, b"", None)
-        handle, linked = Handle(step), batch.differentiable
+        handle, linked = handle_of(step), batch.differentiable
         if linked:
             received = _autograd.dispatched(handle, batch.rows, None, received, None)[0]
         try:

@@ -16,7 +16,7 @@ from .._native import load
 from . import _abi, _autograd, _checks, _padded
 from ._channel import Channel
 from ._errors import StepFailed, c_text, detached
-from ._handle import Handle, refuse_combine, step_of
+from ._handle import Handle, handle_of, refuse_combine, step_of
 from ._kernels import EventOverlap, StreamEvent
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ def refused(error: ValueError, fp8: bool) -> Batch:
 def dispatch(channel: Channel, batch: Batch, experts: int, with_hook: bool, renumbering: bytes = b"") -> _padded.Dispatched:
     """Returns the results of low_latency_dispatch."""
     step, rows, scales, _, counts = channel.steps.dispatch(batch, experts, not with_hook, renumbering, None)
-    handle = Handle(step)
+    handle = handle_of(step)
     if renumbering:
         handle._renumbering = renumbering
     if batch.needs_epilogue:

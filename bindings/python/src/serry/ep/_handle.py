@@ -36,10 +36,9 @@ class Handle(Reports):
     _counts: list[int]  # of dispatch, before they are aligned
     _fields: tuple[Any, ...] | None = None
     _local_choices: torch.Tensor | None = None  # bool [rows, top_k], if there is one row for each token
-
-    def __init__(self, step: Step) -> None:
-        self._first = self._step = self._outcome = step  # _step is that of the last dispatch
-        self._link: torch.Tensor | None = None  # ties the backward pass of the dispatch to that of the combine
+    _first: Step
+    _step: Step  # that of the last dispatch
+    _link: torch.Tensor | None  # ties the backward pass of the dispatch to that of the combine
 
     def _without_link(self) -> Handle:
         """Returns a view of this handle for the node that _link refers to, so that the two form no cycle."""
@@ -126,6 +125,13 @@ class Handle(Reports):
         lost = ranks_of(self._combined().combined_from & ~active)
         text, kind = "serry.ep: a rank was lost during the combine", Rerun if channel.settings.policy == _abi.RERUN else RankLost
         raise kind(text, Failure(Code.RANK_LOST, text, lost, epoch))
+
+
+def handle_of(step: Step) -> Handle:
+    handle = Handle()
+    handle._first = handle._step = handle._outcome = step
+    handle._link = None
+    return handle
 
 
 def empty_tables(step: Step, ranks: int) -> tuple[torch.Tensor, torch.Tensor]:
