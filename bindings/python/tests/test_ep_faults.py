@@ -55,7 +55,12 @@ def killed_in_a_step(rank, size, victim, moment, policy, replicas, **shape):
     survivors, outcomes = tuple(r for r in range(size) if r != victim), []
 
     def at(now):
-        if rank == victim and now == moment and len(outcomes) == 1:
+        if now != moment or len(outcomes) != 1:
+            return
+        if moment == "between the halves":  # or the victim's rows could still be on their way to another host
+            with contextlib.suppress(serry.RankLost):
+                dist.barrier()
+        if rank == victim:
             die()
 
     for i in range(4):
