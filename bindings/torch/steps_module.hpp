@@ -33,6 +33,14 @@ inline py::object counts(const StepState& s, int by_source) {
   return py::cast(table);
 }
 
+// fields returns DeepEP's handle of blocks, with tensors that are not initialised. The caller may count other ranks and experts, or give 0.
+inline py::tuple fields(const StepState& s, int64_t ranks, int64_t experts) {
+  const auto on = at::device(s.device);
+  return py::make_tuple(at::empty(s.row_shape, on.dtype(at::kInt)),
+                        at::empty({s.row_shape[0], ranks ? ranks : s.ranks}, on.dtype(at::kLong)), s.shape.max_tokens, s.shape.hidden,
+                        experts ? experts : s.shape.experts);
+}
+
 inline at::Tensor copy_of(const void* data, at::IntArrayRef shape, at::ScalarType type) {
   auto t = at::empty(shape, type);
   if (data && t.nbytes()) std::memcpy(t.data_ptr(), data, t.nbytes());
@@ -158,6 +166,7 @@ template <class Mask> void bind_steps(py::module_& m, Mask mask) {
   step.def_readonly("channel", &Step::channel)
       .def("absent", [](Step& x, bool in_combine) { return absent(*x.s, in_combine ? x.s->result.active : x.s->rows.active); })
       .def("counts", [](Step& x, int by_source) { return counts(*x.s, by_source); })
+      .def("fields", [](Step& x, int64_t ranks, int64_t experts) { return fields(*x.s, ranks, experts); })
       .def("ids",
            [](Step& x) {
              return read(x.s->id, SERRY_STEPS_IDS, {x.s->tokens, x.s->shape.top_k});

@@ -20,7 +20,6 @@ from serry._native import load
 from serry._tracing import hidden
 from serry.ep import _abi, _checks, _eager, _padded, _replay, _world
 from serry.ep._errors import Deadlock, reason
-from serry.ep._handle import empty_tables
 from serry.ep._lane_steps import LaneHandle
 from serry.ep._lanes import Lanes, Link
 from serry.ep._padded import Combined, Dispatched, Hook, PaddedHandle
@@ -148,7 +147,7 @@ class Session:
             received, counts, native, event, hook = _eager.dispatch(self.buffer._channel, batch, experts, later, table)
         except Deadlock as error:
             raise self._differ(error) from error
-        handle = Handle((*empty_tables(native._step, sizes[0]), sizes[2], x.shape[-1], sizes[1])[:fields])
+        handle = Handle(native._step.fields(sizes[0], sizes[1])[:fields])
         handle.session, handle.native, handle.members = self, native, self.members
         if hook is None:
             self.report(native._step, False, after)

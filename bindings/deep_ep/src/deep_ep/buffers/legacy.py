@@ -13,7 +13,6 @@ from serry import _graphs
 from serry._native import load
 from serry._tracing import public
 from serry.ep import _abi, _checks, _kernels
-from serry.ep._handle import empty_tables
 from serry.ep._lane_steps import LaneHandle
 from serry.ep._padded import PaddedHandle
 from serry.ep._readmission import Readmission
@@ -152,8 +151,7 @@ class Buffer(serry.ep.Buffer):
             x, topk_idx if masked is None else _without(topk_idx, masked), num_max_dispatch_tokens_per_rank, num_experts, *args, **kwargs
         )
         if not isinstance(handle, LaneHandle):
-            native, shape = handle, handle._step.shape
-            handle = LowLatencyHandle((*empty_tables(native._step, native._step.ranks), shape.max_tokens, shape.hidden, shape.experts))
+            native, handle = handle, LowLatencyHandle(handle._step.fields(0, 0))
             handle.native = native
         handle.masked = masked
         return received, counts, handle, event, hook

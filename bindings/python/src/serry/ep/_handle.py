@@ -73,7 +73,7 @@ class Handle(Reports):
         """
         step = self._first
         if self._fields is None and step.layout == _abi.PADDED:
-            self._fields = *empty_tables(step, step.ranks), step.shape.max_tokens, step.shape.hidden, step.shape.experts
+            self._fields = step.fields(0, 0)
             fill_tables(step, self._fields[0], self._fields[1], range(step.ranks))
         elif self._fields is None:
             origins, matrix = step.origins(True), torch.zeros((step.ranks, step.ranks), dtype=torch.int32, device="cpu")
@@ -134,14 +134,8 @@ def handle_of(step: Step) -> Handle:
     return handle
 
 
-def empty_tables(step: Step, ranks: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Returns src_info and layout_range of a low-latency dispatch, not initialised, for a caller who counts so many ranks."""
-    blocks, on = step.row_shape, step.device
-    return torch.empty(blocks, dtype=torch.int32, device=on), torch.empty((blocks[0], ranks), dtype=torch.int64, device=on)
-
-
 def fill_tables(step: Step, src_info: torch.Tensor, layout_range: torch.Tensor, members: Sequence[int]) -> None:
-    """Fills those when the rows arrive, which may be now. members has the caller's number for each rank of the step."""
+    """Fills those of Step.fields when the rows arrive, which may be now. members has the caller's number for each rank of the step."""
 
     def fill(origins: torch.Tensor) -> None:
         ranges = torch.zeros(layout_range.shape, dtype=torch.int64, device="cpu")
