@@ -51,7 +51,8 @@ def reads_late(rank):
     import deep_ep
 
     buffer, b = deep_ep.Buffer(dist.group.WORLD, enable_shrink=True), ref.batch(rank, 1)
-    early, late, last = (buffer.low_latency_dispatch(b.x, b.ids, N, E)[2] for _ in range(3))
+    with torch.inference_mode():
+        early, late, last = (buffer.low_latency_dispatch(b.x, b.ids, N, E)[2] for _ in range(3))
     want = origins(early)
     for number in range(2, 12):
         if rank == 2 and number == 6:

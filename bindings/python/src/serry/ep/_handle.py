@@ -140,8 +140,9 @@ def fill_tables(step: Step, src_info: torch.Tensor, layout_range: torch.Tensor, 
     def fill(origins: torch.Tensor) -> None:
         ranges = torch.zeros(layout_range.shape, dtype=torch.int64, device="cpu")
         ranges[:, list(members)] = _tables.layout_range(origins, len(ranges), len(members))
-        src_info.data.copy_(origins[1].view(src_info.shape))
-        layout_range.data.copy_(ranges)
+        with torch.inference_mode():  # they may have been made in that mode
+            src_info.copy_(origins[1].view(src_info.shape))
+            layout_range.copy_(ranges)
 
     step.when_arrived(fill, True)
 
