@@ -225,12 +225,13 @@ func (s *orderedStep) refuseCombine(why error) error {
 // retire ends a step, and keeps its error for the program. It is disputed if not all ranks skip its combine.
 // A loss is no error here, because the next call shows it.
 func (s *orderedStep) retire(why error) (disputed bool, err error) {
+	wasInterrupted := s.err != nil // the step repeats that error, but the program has carried on
 	err = s.complete()
 	if err != nil && !failsStep(err) && !isLoss(err) {
 		return false, err
 	}
 	everywhere, outcome := s.abandon(why)
-	if errors.Is(outcome, errInterrupted) {
+	if errors.Is(outcome, errInterrupted) && !wasInterrupted {
 		return false, outcome
 	}
 	disputed = failsStep(outcome) && !everywhere && !s.orphaned

@@ -110,11 +110,11 @@ def waits(rank, size):
         return gpu_torch.driver(rank).counts()["waits"] - before
 
     ours, theirs = (max([counted(step) for _ in range(8)][3:]) for step in (plain_step, mooncake_step))
-    assert 0 < theirs <= ours
+    assert 0 < ours <= 4 and theirs <= ours + 1  # the mask chooses the session, so it must be read before the step
     dist.barrier()
 
 
 @gpu_torch.simulated
-def test_a_step_waits_no_more_often_than_one_of_serry_ep(meeting):
+def test_only_the_mask_adds_a_wait_to_those_of_serry_ep(meeting):
     with meeting.start(waits, 2, env=gpu_torch.environment()) as ranks:
         ranks.results()

@@ -231,8 +231,8 @@ def test_new_groups_after_shrink_group():
 
 def saves_with_holes(rank, folder):
     begin(rank, folder, "continue")
-    t = distribute_tensor(torch.arange(6.0), init_device_mesh("cpu", (3,)), [Shard(0)])
-    ranks.die_last(0)
+    t = distribute_tensor(torch.arange(6.0), DeviceMesh.from_group(dist.new_group(), "cpu"), [Shard(0)])
+    ranks.die_last(0)  # the default group goes on, because the shards have a group of their own
     saves(f"{folder}/saved", 2)
     for state in {"shards": t}, {f"stage{rank}": torch.ones(2)}:
         with pytest.raises(dcp.CheckpointException, match="would lack its part"):

@@ -16,13 +16,13 @@ from . import _abi, _autograd, _checks, _eager, _lane_steps, _low_latency, _padd
 from ._abi import pointer
 from ._base import BufferBase
 from ._errors import Rerun, StepFailed, c_text, is_interrupt, reason
-from ._handle import Handle, handle_of, mistake, step_of
+from ._handle import Handle, Received, handle_of, mistake, step_of
 from ._kernels import Config, EventOverlap, event_after, wait_for
 from ._lanes import Unsupported
 from ._padded import Hook
 
 if TYPE_CHECKING:
-    from .._torch import Batch, Received
+    from .._torch import Batch
 
 Tokens: TypeAlias = torch.Tensor | tuple[torch.Tensor, torch.Tensor]
 """Rows, or rows of a one-byte type with their scales."""

@@ -17,7 +17,10 @@ from ._errors import Reason, Rerun, StepFailed, c_text
 from ._outcome import Reports
 
 if TYPE_CHECKING:
-    from .._torch import Batch, Received, Step
+    from .._torch import Batch, Step
+
+Received = tuple["Step", Any, Any, Any, Any]
+"""What Steps.dispatch returns."""
 
 
 @public("serry.ep.Handle")
