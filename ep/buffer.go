@@ -235,6 +235,9 @@ func (b *Buffer) switchPlacement(p *route.Placement) error {
 		s.bind(old)
 	}
 	err := b.applyPlacement(p)
+	if err == nil { // the next step counts again, but an idle program may not make one
+		b.metrics.count(exposure{atRisk: b.metrics.counted.atRisk})
+	}
 	if err == nil && b.inheritance != nil && b.inheritance.root == b {
 		b.inheritance.placement.Store(p)
 	}

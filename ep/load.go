@@ -8,10 +8,13 @@ import (
 )
 
 // LoadExperts makes sure that the program has the weights of Experts, by calling pg.Config.LoadExperts with
-// name. All ranks call it with the same name, before the Buffer's first step. It does not communicate.
+// name. All ranks call it with the same name, before the Buffer's first step. It waits for no other rank.
 //
 // A replacement has loaded its experts in pg.Join, while the other ranks went on serving, so there the call
 // returns at once. From now on SetPlacement loads too, if it changes this rank's experts.
+//
+// A rank is not late while it loads. The others wait for as long as its process reads from storage or fills memory.
+// They evict it after ten timeouts without that, or after one timeout and 270 s if that is sooner.
 //
 // The name tells the program which weights are meant. Each Buffer with a placement of its own, such as one
 // derived for a layer, needs its own name. A derived Buffer that uses a name again takes it over.

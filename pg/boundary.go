@@ -190,7 +190,7 @@ func (w *World) beginClosing() error {
 func (w *World) drain(ctx context.Context) (map[uint64][]*RankLost, error) {
 	losses := map[uint64][]*RankLost{}
 	for _, g := range w.Groups() {
-		pending, err := g.driver.drain(ctx, &g.forEP.uncombined)
+		pending, err := g.driver.drain(ctx, &g.forEP.uncombined, w.gate.onlyIfQuiet.Load())
 		if err != nil {
 			return nil, err
 		}

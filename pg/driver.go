@@ -116,7 +116,8 @@ func (d *driver) ifIdle(f func()) bool {
 
 // drain drives the group until all issued operations have ended, and returns the losses that the next calls will report. It fails if a
 // dispatch still waits for its combine, which only the program can issue. uncombined counts those of package ep.
-func (d *driver) drain(ctx context.Context, uncombined *atomic.Int32) ([]*RankLost, error) {
+// With onlyIfQuiet it fails if any operation is in flight.
+func (d *driver) drain(ctx context.Context, uncombined *atomic.Int32, onlyIfQuiet bool) ([]*RankLost, error) {
 	if finish := d.beforeDrain.Load(); finish != nil {
 		(*finish)(ctx)
 	}
@@ -130,6 +131,9 @@ func (d *driver) drain(ctx context.Context, uncombined *atomic.Int32) ([]*RankLo
 	}
 	for !d.pipe.queue.empty() {
 		last := d.pipe.queue.tail()
+		if onlyIfQuiet {
+			return nil, fmt.Errorf("%w: operation %d of group %x is in flight", ErrOutOfStep, last.op.Seq, d.id)
+		}
 		if last.exchange != nil {
 			return nil, fmt.Errorf("%w: dispatch %d of group %x is not combined", ErrOutOfStep, last.op.Seq, d.id)
 		}

@@ -30,6 +30,7 @@ func (p epPort) LoadExperts(name string, byRank [][]int) error {
 	maps.Copy(after, before)
 	after[name] = byRank
 	p.g.forEP.experts.Store(&after)
+	defer p.Loading(p.Timeout())()
 	return p.g.proc.cfg.loadOutdated(before.Of(p.g.rank), after.Of(p.g.rank))
 }
 

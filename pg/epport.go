@@ -92,10 +92,17 @@ func (p epPort) MinRanks() int {
 
 // CountExperts adds to the metrics of experts without a live replica, and of those that depend on one rank or host.
 func (p epPort) CountExperts(missing, rank, host int) {
-	p.g.proc.obs.missingExperts.Add(int64(missing))
+	p.g.proc.obs.countMissing(missing, 0)
 	p.g.proc.obs.expertsOnOneRank.Add(int64(rank))
 	p.g.proc.obs.expertsOnOneHost.Add(int64(host))
 }
+
+// CountOutage adds to the number of experts that a repairer knows to be missing, which needs no step.
+func (p epPort) CountOutage(missing int) { p.g.proc.obs.countMissing(0, missing) }
+
+// AdmitOnlyIfQuiet makes a Boundary admit nobody while this process has operations in flight, instead of completing them.
+// That is for a caller which runs beside the program: such an operation may wait for a rank that the Boundary holds up.
+func (p epPort) AdmitOnlyIfQuiet(on bool) { p.g.w.gate.onlyIfQuiet.Store(on) }
 
 // Active is Group.Active with group ranks. The caller must not change them.
 func (p epPort) Active() (*Set, uint64) {

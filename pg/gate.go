@@ -23,6 +23,8 @@ type admissionGate struct {
 	postponed atomic.Bool // a hold has ended without an admission, and none has happened since
 	warned    atomic.Bool // since the last admission, about steps in flight
 
+	onlyIfQuiet atomic.Bool // see epPort.AdmitOnlyIfQuiet
+
 	mu       sync.Mutex
 	holdAt   uint64 // the Boundary to stop in; 0: the next one
 	joiners  Set    // the ranks that the joiners ask for

@@ -133,7 +133,8 @@ func (t *laneTable) watch(now time.Duration) {
 			continue
 		}
 		l.owner.quitting.onWait()
-		if l.waited.read(now) >= p.Timeout && now-l.reportedAt >= overdueInterval {
+		overdue := l.waited.read(now) >= p.Timeout && !t.proc.loads.excuses(now, p.Timeout)
+		if overdue && now-l.reportedAt >= overdueInterval {
 			l.reportedAt = now
 			t.proc.agent.Step(fault.Overdue{Group: l.id, Seq: p.Arrived, Missing: p.Missing})
 		}

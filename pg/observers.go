@@ -1,6 +1,7 @@
 package pg
 
 import (
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -23,9 +24,23 @@ type observers struct {
 
 	slowdowns telemetry.Slowdowns // used only by the lowest member
 
-	missingExperts atomic.Int64 // the experts without a live replica, summed over all expert-parallel buffers
+	missing struct {
+		sync.Mutex
+		inSteps, inRepairs int
+	}
+	missingExperts atomic.Int64 // the experts without a live replica
 
-	expertsOnOneRank, expertsOnOneHost atomic.Int64 // likewise, those with live replicas on at most one
+	expertsOnOneRank, expertsOnOneHost atomic.Int64 // those with live replicas on at most one, summed over all buffers
+}
+
+// countMissing adds to what the buffers' steps and the repairers have found missing. Both may see the same experts.
+func (o *observers) countMissing(inSteps, inRepairs int) {
+	m := &o.missing
+	m.Lock()
+	defer m.Unlock()
+	m.inSteps, m.inRepairs = m.inSteps+inSteps, m.inRepairs+inRepairs
+	o.missingExperts.Store(int64(max(m.inSteps, m.inRepairs)))
+	o.card.MissingExperts(max(m.inSteps, m.inRepairs))
 }
 
 // startMetrics starts collecting metrics, if cfg asks for them. ended is closed when the membership ends.

@@ -33,6 +33,7 @@ type process struct {
 	probation   probation
 	interrupted interruptions
 	lanes       laneTable
+	loads       loadNotices
 	obs         observers
 	reported    atomic.Bool  // the launcher knows of this membership, and not yet of its end
 	localRanks  atomic.Int32 // the number of members on this host

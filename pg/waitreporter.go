@@ -117,7 +117,7 @@ func (r *waitReporter) reportOverdue(now time.Duration, w *Work) {
 	}
 	r.overdueAt = now
 	timeout := r.comm.LongestDeadline(&h.op)
-	if now-h.started < timeout {
+	if now-h.started < timeout || r.proc.loads.excuses(r.proc.ground.Now(), timeout) {
 		return
 	}
 	r.abortIfStalled(timeout)

@@ -90,7 +90,7 @@ func (w *World) currentWait(group uint64, out *fault.Waiting) (number uint64) {
 // not reached it. If n is 0, no Boundary has been chosen yet, and only members that do not answer count as late.
 func (w *World) boundaryOverdue(n uint64) {
 	w.proc.agent.Do(func() {
-		if w.gate.isHolding() {
+		if w.gate.isHolding() && !w.proc.loads.excuses(w.proc.ground.Now(), w.opts.Timeout) {
 			w.proc.agent.Step(fault.Overdue{Group: waitfor.Boundaries, Seq: n, Missing: w.comm.Current().Active})
 		}
 	})

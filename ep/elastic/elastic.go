@@ -28,6 +28,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"time"
 
 	"github.com/serry-project/serry/ep/eplb"
@@ -161,6 +162,9 @@ type Status struct {
 	// Busy reports that the ranks are computing a new placement or fetching experts for it. The program must keep calling Sync for that
 	// placement to take effect, even while it runs no steps.
 	Busy bool
+	// Loading reports that loads of missing experts have made progress since the last Sync, or are under way on a rank where
+	// none has failed. Missing falls only when all ranks have finished theirs.
+	Loading bool
 	// While Busy, FetchedBytes is how much of the PlannedBytes has arrived, summed over all ranks.
 	FetchedBytes, PlannedBytes int64
 }
@@ -193,13 +197,16 @@ type Manager struct {
 	drain  drainRequest
 
 	worker     *worker // nil while there is no plan
+	firstPlan  []int   // see BeginWith
+	loaded     uint64  // the sum of the ballots' loaded in the last poll
 	send, recv []byte
 }
 
 // portKey opens the internal methods of a group.
 var portKey epport.Key
 
-// New loads this rank's initial experts. It does not communicate: the first Sync does, and there is no placement before it.
+// New loads this rank's initial experts. It waits for no other rank, and there is no placement before the first Sync.
+// The other ranks wait for that load as they do for ep.Buffer.LoadExperts.
 //
 // Call Sync only in the loop of steps, after the Boundary. A replacement enters in the middle of that loop,
 // so an extra Sync at its start would meet another call of the other ranks. ep.New needs no placement from
@@ -238,6 +245,7 @@ func newManager(ctx context.Context, g *pg.Group, cfg Config) (_ *Manager, err e
 		canLoad: cfg.Load != nil || cfg.LoadSlot != nil, acceptsOne: cfg.LoadSlot != nil || cfg.Load != nil && cfg.Replicas == 1,
 		host: peernet.Of(m.engine.Endpoint()).Address().Host, engine: m.engine.Addr(),
 	}
+	defer g.Internal(portKey).Loading(g.Options().Timeout)()
 	if cfg.Arrays != nil {
 		err = m.store.adoptLoaded()
 	} else if cfg.Initial != nil {
@@ -256,6 +264,17 @@ func newID() uint64 {
 	var b [8]byte
 	_, _ = rand.Read(b[:])
 	return binary.LittleEndian.Uint64(b[:]) | 1
+}
+
+// BeginWith is for serry's own packages, which alone can make its key. It replaces this rank's first plan with
+// some experts of every layer.
+func (m *Manager) BeginWith(_ epport.Key, experts []int) {
+	m.firstPlan = []int{}
+	for layer := range m.cfg.Layers {
+		for _, e := range slices.Sorted(slices.Values(experts)) {
+			m.firstPlan = append(m.firstPlan, m.store.index(layer, e))
+		}
+	}
 }
 
 // Placement returns the present placement of a layer. It must not be changed.
@@ -334,6 +353,8 @@ func (m *Manager) stopWorker() {
 
 // Close stops fetching, waits for a load in progress, and frees all weights. It does not communicate.
 func (m *Manager) Close() error {
+	m.group.Internal(portKey).CountOutage(-m.status.Missing)
+	m.status.Missing = 0
 	m.stopWorker()
 	m.store.close()
 	if m.speed.meter != nil {

@@ -29,7 +29,7 @@ func (m *Manager) describeSelf(complete bool) (_ member, err error) {
 	last := m.last.roster.at(m.group.Rank())
 	unchanged := slices.Equal(last.replicas, self.replicas) && slices.Equal(last.target, self.target)
 	self.omitted = !complete && last.id == self.id && unchanged
-	self.loadFailed = m.store.loadFailed.Load()
+	self.loadFailed = m.store.isDistrusted()
 	self.version, self.drained, self.needed = m.status.Version, m.serving.drained, m.serving.needed
 	self.speed, self.lasting = m.speed.Speed(), m.speed.Lasting()
 	self.recovered = m.speed.spared && !self.lasting

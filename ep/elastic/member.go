@@ -32,7 +32,7 @@ type member struct {
 	slots           int
 	usesArrays      bool // its experts are in Config.Arrays
 	canLoad         bool // it has Config.Load or Config.LoadSlot
-	loadFailed      bool // it has failed to load one of the experts that are missing now
+	loadFailed      bool // it has failed to load one of the experts that are missing now, or a load still hangs
 	acceptsOne      bool // a drain may leave an expert with one replica
 	format          string
 	weights         uint64 // Config.WeightsVersion

@@ -21,14 +21,14 @@ func (r roster) targetOf(rank int, loads []int64, tolerance float64) ([]int, err
 		tolerance = min(tolerance, recoveryTolerance)
 	}
 	target := []int{}
-	experts := r[rank].experts
+	experts, given := r[rank].experts, make([]int, len(r))
 	p := eplb.Problem{Loads: make([]float64, experts), Hosts: r.hosts(), Tolerance: tolerance}
 	for layer, current := range r.layouts() {
 		for e := range p.Loads {
 			p.Loads[e] = float64(max(loads[layer*experts+e], 0) + priorLoad)
 		}
 		p.Current = current
-		l, err := r.planLayer(p)
+		l, err := r.planLayer(p, given)
 		if err != nil {
 			return nil, err
 		}
@@ -43,8 +43,15 @@ func (r roster) targetOf(rank int, loads []int64, tolerance float64) ([]int, err
 }
 
 // planLayer places one layer on the ranks that stay. A leaving rank keeps the experts that would lack a replica.
-func (r roster) planLayer(p eplb.Problem) (eplb.Layout, error) {
-	staying := r.without(func(m member) bool { return m.leaving })
+// given counts the missing experts that each rank has got in the layers so far.
+func (r roster) planLayer(p eplb.Problem, given []int) (eplb.Layout, error) {
+	staying, current := r.without(func(m member) bool { return m.leaving }), p.Current
+	if staying.first() < 0 {
+		return nil, ErrNoRoom
+	}
+	if isStart := len(slices.Concat(current...)) == 0; !isStart {
+		p.Current = staying.assignMissing(current, len(p.Loads), given)
+	}
 	l, err := staying.place(p)
 	if err != nil {
 		return nil, err
@@ -52,47 +59,15 @@ func (r roster) planLayer(p eplb.Problem) (eplb.Layout, error) {
 	if p.Tolerance < 1 { // a repair comes first, and makes the fewest copies
 		l = staying.spareSlowRanks(p, l)
 	}
-	staying.avoidFailedLoads(l, p)
+	staying.avoidFailedLoads(l, current, len(p.Loads), given)
 	holders, least := holdersOf(l, len(p.Loads)), r.keptInDrain()
 	for rank, m := range r {
 		if m.leaving {
 			covered := func(e int) bool { return len(holders[e]) >= least }
-			l[rank] = slices.DeleteFunc(slices.Clone(p.Current[rank]), covered)
+			l[rank] = slices.DeleteFunc(slices.Clone(current[rank]), covered)
 		}
 	}
 	return l, nil
-}
-
-// avoidFailedLoads takes missing experts from ranks that have failed to load, and gives them to ranks that have not.
-// In exchange, such a rank gets an expert that it can copy.
-func (r roster) avoidFailedLoads(l eplb.Layout, p eplb.Problem) {
-	if !slices.ContainsFunc(r, func(m member) bool { return m.loadFailed }) {
-		return
-	}
-	held := holdersOf(p.Current, len(p.Loads))
-	mayLoad := func(rank int) bool { return !r[rank].loadFailed }
-	for e, planned := range holdersOf(l, len(p.Loads)) {
-		if len(held[e]) > 0 || len(planned) == 0 || slices.ContainsFunc(planned, mayLoad) {
-			continue
-		}
-		own, best, bestReplicas := l[planned[0]], (*int)(nil), 0
-		for rank, slots := range l {
-			for i, other := range slots {
-				replicas := len(l) + 1 // an empty slot is the best
-				if other != eplb.Empty && slices.Contains(own, other) {
-					replicas = 0
-				} else if other != eplb.Empty {
-					replicas = len(held[other])
-				}
-				if mayLoad(rank) && replicas > bestReplicas {
-					best, bestReplicas = &slots[i], replicas
-				}
-			}
-		}
-		if best != nil {
-			own[slices.Index(own, e)], *best = *best, e
-		}
-	}
 }
 
 // without returns a roster in which some more ranks count as lost.

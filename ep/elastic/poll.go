@@ -15,6 +15,9 @@ type ballot struct {
 	id               uint64
 	progress         progress
 	fetched, planned int64
+	loaded           uint64 // how many experts it has ever read from storage and accepted
+	reading          bool   // it is inside such a read
+	loadFailed       bool
 	examine          bool // it wants the loads to be examined
 	review           bool // it wants the shares to be examined
 	draining         bool
@@ -30,6 +33,9 @@ func (b *ballot) encode(e codec.Encoder) []byte {
 	e.U8(uint8(b.progress))
 	e.U64(uint64(b.fetched))
 	e.U64(uint64(b.planned))
+	e.U64(b.loaded)
+	e.Bool(b.reading)
+	e.Bool(b.loadFailed)
 	e.Bool(b.examine)
 	e.Bool(b.review)
 	e.Bool(b.draining)
@@ -46,6 +52,7 @@ func parseBallot(b []byte) ballot {
 	d := codec.Decoder{Rest: b}
 	return ballot{
 		id: d.U64(), progress: min(progress(d.U8()), failed), fetched: int64(d.U64()), planned: int64(d.U64()),
+		loaded: d.U64(), reading: d.Bool(), loadFailed: d.Bool(),
 		examine: d.Bool(), review: d.Bool(), draining: d.Bool(), fresh: d.Bool(), prepared: d.Bool(), speed: int(d.U8()),
 		sample: pace.Sample{Rows: int64(d.U64()), Busy: time.Duration(d.U64())}, window: time.Duration(d.U64()),
 	}
@@ -59,12 +66,14 @@ type agenda struct {
 	update   bool // the replicas may have to change
 	examine  bool // the loads must be examined for that
 	reroute  bool // the shares may have to change
+	loads    bool // see Status.Loading
 }
 
 func (m *Manager) ballot() ballot {
 	b := ballot{id: m.self.id, review: m.speed.review, draining: m.drain.asked, speed: m.speed.Speed()}
 	b.fresh, b.prepared = m.status.Version == 0, m.preparing != nil && m.preparing.Load() != nil
 	b.progress, b.fetched, b.planned = m.worker.state()
+	b.loaded, b.reading, b.loadFailed = m.store.loaded.Load(), m.store.reading.Load(), m.store.isDistrusted()
 	b.sample, b.window = m.speed.read()
 	periodic := m.cfg.RebalanceEvery > 0 && m.sinceLoads >= m.cfg.RebalanceEvery
 	b.examine = periodic || m.speed.Lasting() != m.speed.spared
@@ -83,6 +92,7 @@ func (m *Manager) poll(ctx context.Context) (a agenda, err error) {
 	a = agenda{regroup: len(m.last.roster) != size, donor: -1, prepared: true}
 	seen, window, joined := [failed + 1]bool{}, time.Duration(0), false
 	m.status.FetchedBytes, m.status.PlannedBytes = 0, 0
+	loaded := uint64(0)
 	m.polled, m.speed.samples = m.polled[:0], m.speed.samples[:0]
 	for rank := range size {
 		b := parseBallot(m.recv[rank*len(m.send):])
@@ -94,10 +104,12 @@ func (m *Manager) poll(ctx context.Context) (a agenda, err error) {
 			}
 		}
 		a.examine, a.reroute, window = a.examine || b.examine, a.reroute || b.review, max(window, b.window)
+		a.loads, loaded = a.loads || b.reading && !b.loadFailed, loaded+b.loaded
 		m.status.FetchedBytes += b.fetched
 		m.status.PlannedBytes += b.planned
 		m.polled, m.speed.samples = append(m.polled, b.speed), append(m.speed.samples, b.sample)
 	}
+	a.loads, m.loaded = a.loads || loaded > m.loaded && !a.regroup, loaded
 	m.speed.compare(m.group.Rank(), window)
 	ended := seen[ready] || seen[full] || seen[failed]
 	settled := !seen[copying] && (ended || a.examine)

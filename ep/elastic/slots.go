@@ -20,7 +20,8 @@ func (r roster) live() (ranks []int) {
 // Ranks that can load experts need only the room for each expert once.
 func (r roster) checkSpareSlots() error {
 	live := r.live()
-	if slices.ContainsFunc(live, func(rank int) bool { return !r[rank].usesArrays || r[rank].version > 0 }) {
+	hasLoss := len(live) < len(r) // that is no wrong setting
+	if hasLoss || slices.ContainsFunc(live, func(rank int) bool { return !r[rank].usesArrays || r[rank].version > 0 }) {
 		return nil
 	}
 	total, largest, smallest := 0, live[0], live[0]

@@ -58,8 +58,11 @@ type store struct {
 	retired    []held      // experts that the placement no longer has on this rank; the next Sync frees them
 	loadFailed atomic.Bool // see member.loadFailed
 	freeing    sync.WaitGroup
-	loading    sync.Mutex // held while a call of loadWithin reads from storage, also after its timeout
-	lateLoads  int        // how many have timed out; loading guards it
+	loading    sync.Mutex    // held while a call of loadWithin reads from storage, also after its timeout
+	lateLoads  int           // how many have timed out; loading guards it
+	reading    atomic.Bool   // a call of loadWithin waits for storage
+	hung       atomic.Bool   // one that has timed out has not returned
+	loaded     atomic.Uint64 // see ballot.loaded
 
 	directory   directory
 	published   []byte         // its contents
@@ -152,6 +155,8 @@ func (s *store) loadWithin(ctx context.Context, index int, timeout time.Duration
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+	s.reading.Store(true)
+	defer s.reading.Store(false)
 	returned, abandoned := make(chan outcome), make(chan struct{})
 	go func() {
 		defer bug.Caught()
@@ -164,6 +169,7 @@ func (s *store) loadWithin(ctx context.Context, index int, timeout time.Duration
 		if err == nil {
 			s.free(index, m)
 		}
+		s.hung.Store(false)
 		s.loading.Unlock()
 	}()
 	select {
@@ -172,10 +178,14 @@ func (s *store) loadWithin(ctx context.Context, index int, timeout time.Duration
 		return o.memory, o.err
 	case <-time.After(timeout):
 		s.lateLoads++
+		s.hung.Store(true)
 		close(abandoned)
 		return memory{}, fmt.Errorf("cannot load %s within %v; check the storage", s.name(index), timeout)
 	}
 }
+
+// isDistrusted returns member.loadFailed.
+func (s *store) isDistrusted() bool { return s.loadFailed.Load() || s.hung.Load() }
 
 // guarded turns a panic into an error. Otherwise one damaged file would end each rank in turn that gets its expert.
 func guarded(load func() error) (err error) {

@@ -50,6 +50,7 @@ func (m *Manager) Sync(ctx context.Context) (Status, error) {
 		return Status{}, fmt.Errorf("elastic: %w", err)
 	}
 	m.drain.called = false
+	m.status.Loading = due.loads && m.status.Missing > 0
 	return m.status, nil
 }
 
@@ -118,6 +119,9 @@ func (m *Manager) adopt(p *proposal) {
 	var target func() ([]int, error)
 	switch {
 	case p.next == unaffected:
+	case p.next == repair && m.firstPlan != nil:
+		first := m.firstPlan
+		target, m.firstPlan, m.unbalanced = func() ([]int, error) { return first, nil }, nil, true
 	case p.next == repair:
 		target, m.unbalanced = plan(1), true
 	case p.next == resume:
@@ -162,6 +166,7 @@ func (m *Manager) install(p *proposal, busy bool) {
 	before := m.drain
 	m.drain.settle(p.roster, rank, busy)
 	m.drain.logChange(before, m.cfg.Log)
+	m.group.Internal(portKey).CountOutage(status.Missing - m.status.Missing)
 	m.report(status)
 }
 
@@ -180,7 +185,7 @@ func (m *Manager) report(s Status) {
 		m.cfg.Log.Warn("the remaining ranks have too few slots to hold every expert; replace the lost ranks",
 			"without_any", s.Missing)
 	case s.Missing == 0 && m.status.Missing > 0:
-		m.cfg.Log.Info("every expert has a replica again", "version", s.Version)
+		m.cfg.Log.Info("every expert has a replica", "version", s.Version)
 	}
 	if repaired := m.repairing && !s.Busy; repaired && m.hostSafe && !s.SurvivesHost {
 		m.cfg.Log.Warn("the repair has ended, but some experts have all replicas on one host: "+

@@ -246,6 +246,7 @@ func (w *worker) obtain(ctx context.Context, index int) (err error) {
 	if failure != nil {
 		return errors.Join(err, failure)
 	}
+	w.store.loaded.Add(1)
 	return w.store.add(index, loaded, sum)
 }
 

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/serry-project/serry/ep"
+	"github.com/serry-project/serry/pg"
 )
 
 // causeBytes limits the text that an expert's rank sends to the source of a bad row.
@@ -43,7 +44,7 @@ func (r *rank) blame(layer int, s *step, p *ep.ErrPoisoned) (err error) {
 func (r *rank) leaveIfBroken(layer int) error {
 	own := r.layers[layer].Experts()
 	work, failure := r.experts.probe(layer, own)
-	if _, err := r.maximize(work); err != nil || failure == nil {
+	if _, err := r.reduce(work, pg.Max); err != nil || failure == nil {
 		return err
 	}
 	// One expert that fails wherever it is, such as a damaged one, does not make its rank broken.
@@ -65,7 +66,7 @@ func (r *rank) investigate(s *step, p *ep.ErrPoisoned) (own, err error) {
 		votes[source] = int64(1 + r.world.Rank())
 		r.log.Warn("an expert has failed on the rows of one batch", "source", source, "error", cause)
 	}
-	result, err := r.maximize(votes)
+	result, err := r.reduce(votes, pg.Max)
 	switch largest := votes[size]; {
 	case err != nil:
 		return nil, err
@@ -98,7 +99,7 @@ func (r *rank) exchangeCauses(s *step, accusers []int64) (own, err error) {
 			texts = append(texts, int64(b))
 		}
 	}
-	if _, err := r.maximize(texts); err != nil || at < 0 {
+	if _, err := r.reduce(texts, pg.Max); err != nil || at < 0 {
 		return nil, err
 	}
 	text := fmt.Appendf(nil, "an expert has failed on rank %d: ", accusers[r.world.Rank()]-1)

@@ -9,16 +9,16 @@ import (
 
 const (
 	idlePoll = 250 * time.Millisecond // how soon idle ranks admit a joiner, or start a repair
-	busyPoll = 5 * time.Millisecond   // the same while placements are being prepared
+	busyPoll = 5 * time.Millisecond   // the same just after a change of the placements; a long load is polled ever less often
 	bellTag  = 0x6d6f65
 )
 
 // idle waits after a round without steps, which all ranks know by the number of its AllReduce. A rank that gets
 // a request wakes the others with a message, so they need not poll often. While experts are missing, requests wake nobody.
 func (r *rank) idle(round uint64) {
-	poll, refusal := min(idlePoll, r.patience), r.refusal()
-	if r.status.Busy {
-		poll = busyPoll
+	poll, refusal := min(idlePoll, r.patience), r.outage.refusal()
+	if r.outage.status.Busy {
+		poll = min(poll, max(busyPoll, time.Since(r.outage.changedAt)/10))
 	}
 	stop := r.stopping.Done()
 	if r.stopping.Err() != nil {
@@ -31,7 +31,7 @@ func (r *rank) idle(round uint64) {
 	for ls := r.lanes; ; {
 		if refusal != nil {
 			ls.refuse(refusal)
-		} else if r.status.Missing == 0 && ls.hasRequest() {
+		} else if r.outage.status.Missing == 0 && ls.hasRequest() {
 			b.ring()
 			return
 		}

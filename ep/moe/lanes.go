@@ -21,6 +21,8 @@ type request struct {
 	layer int
 	in    ep.Batch
 	out   *ep.Output
+
+	losses int // see suspectAfter
 }
 
 // lane is the loop's view of a running Pass. Only the loop uses it, except for reply.
@@ -28,6 +30,7 @@ type lane struct {
 	request
 	waiting bool // the request has no answer yet
 	late    bool // the loop has waited for the next request in vain
+	next    int  // the layer after that of the last request, or 0
 	reply   chan error
 }
 
@@ -51,6 +54,8 @@ type lanes struct {
 	timer    *time.Timer
 	layers   int
 	log      *slog.Logger
+
+	repeatsFor int // see repeatsLayers
 
 	closed chan struct{}
 	err    error // set before closed is closed
@@ -119,7 +124,7 @@ func (ls *lanes) run(l *lane, pass Pass) {
 		case len(in.Weights) == 0 && len(in.X.Data) > 0:
 			return errors.New("moe: the batch has no weights: give one for each of Batch.Experts")
 		}
-		send(event{lane: l, request: request{layer, in, out}})
+		send(event{lane: l, request: request{layer: layer, in: in, out: out}})
 		select {
 		case err := <-l.reply:
 			return err
@@ -133,7 +138,10 @@ func (ls *lanes) handle(e event) {
 	if e.ended {
 		ls.running[slices.Index(ls.running[:], e.lane)] = nil
 	} else {
-		e.lane.request, e.lane.waiting, e.lane.late = e.request, true, false
+		if e.layer == e.lane.next-1 {
+			ls.repeatsFor = repeatRounds
+		}
+		e.lane.request, e.lane.waiting, e.lane.late, e.lane.next = e.request, true, false, e.layer+1
 	}
 }
 
@@ -180,6 +188,36 @@ func (ls *lanes) gather(patience time.Duration) (n, first int) {
 		}
 	}
 	return n, first
+}
+
+// repeatRounds is for how many rounds a rank expects further repeats after a Pass has sent a layer twice in a row.
+const repeatRounds = 64
+
+// repeatsLayers is called once in each round, and reports whether the ranks should expect chunks.
+func (ls *lanes) repeatsLayers() bool {
+	ls.repeatsFor = max(ls.repeatsFor-1, 0)
+	return ls.repeatsFor > 0 && ls.layers > 1
+}
+
+// nextLayer returns the lowest layer from floor on that one of the first n lanes needs, or the number of layers.
+func (ls *lanes) nextLayer(n, floor int, patience time.Duration) int {
+	next := ls.layers
+	for i := range n {
+		if l := ls.await(i, patience); l != nil && l.layer >= floor {
+			next = min(next, l.layer)
+		}
+	}
+	return next
+}
+
+// suspect returns a lane whose batch must run alone, or nil.
+func (ls *lanes) suspect() *lane {
+	for _, l := range ls.running {
+		if l != nil && l.waiting && l.losses >= suspectAfter {
+			return l
+		}
+	}
+	return nil
 }
 
 func (ls *lanes) empty() bool { return ls.running == [overlap]*lane{} }

@@ -7,9 +7,13 @@ import (
 	"github.com/serry-project/serry/ep"
 )
 
+// noSlot is the slot of a step whose batch, if any, has been chosen already.
+const noSlot = -1
+
 // step is one of the overlapping steps of a layer.
 type step struct {
 	due      bool  // it has not succeeded yet
+	slot     int   // the lane from which it takes its batch
 	lane     *lane // nil if this rank has no batch in it
 	handle   ep.Handle
 	err      error         // the outcome, which is the same on all ranks
@@ -17,46 +21,53 @@ type step struct {
 	culprits map[int]error // the error of this rank's experts, by the rank whose rows cause it
 }
 
-// runLayer runs n steps, and repeats each until it succeeds. It reports false if an expert has lost all
-// replicas; the batches then keep waiting.
+// runLayer runs some steps, and repeats each until it succeeds. It reports false if an expert has lost all
+// replicas, or a batch has become suspect; the batches then keep waiting.
 //
 // An expert that fails may have changed its rows, so it is called again only after a new dispatch. From the
 // second failure of a step on, a batch that is to blame leaves the step, so the repetitions end.
-func (r *rank) runLayer(layer, n int) (covered bool, err error) {
-	var all [overlap]step
-	steps := all[:n]
+func (r *rank) runLayer(layer int, steps []step) (goesOn bool, err error) {
 	for i := range steps {
 		steps[i].due = true
 	}
-	for repeated := false; slices.ContainsFunc(steps, func(s step) bool { return s.due }); repeated = true {
-		if err := r.attempt(layer, steps, repeated); err != nil {
+	for slices.ContainsFunc(steps, func(s step) bool { return s.due }) {
+		if err := r.attempt(layer, steps); err != nil {
 			return false, err
 		}
-		for i := range steps {
-			if !steps[i].due {
+		lost, uncovered := false, false
+		for i := 0; i < len(steps) && err == nil; i++ {
+			s := &steps[i]
+			if !s.due {
 				continue
 			}
-			p, poisoned := errors.AsType[*ep.ErrPoisoned](steps[i].err)
-			if poisoned && p.Reason == ep.ReasonUncovered {
-				return false, nil
+			p, poisoned := errors.AsType[*ep.ErrPoisoned](s.err)
+			_, rerun := errors.AsType[*ep.ErrRerun](s.err)
+			switch {
+			case poisoned && p.Reason == ep.ReasonUncovered:
+				uncovered = true
+			case poisoned && p.Reason == ep.ReasonFailed && !s.bySource:
+				s.bySource = true
+			case poisoned:
+				err = r.blame(layer, s, p)
+			case rerun:
+				lost = true
+			default:
+				err = s.err
 			}
-			if poisoned && p.Reason == ep.ReasonFailed && !steps[i].bySource {
-				steps[i].bySource = true
-			} else if poisoned {
-				err = r.blame(layer, &steps[i], p)
-			} else if _, lost := errors.AsType[*ep.ErrRerun](steps[i].err); !lost {
-				err = steps[i].err
-			}
-			if err != nil {
-				return false, err
-			}
+		}
+		suspects := false
+		if err == nil && (lost || uncovered) {
+			suspects, err = r.countLoss(layer, steps)
+		}
+		if err != nil || uncovered || suspects {
+			return false, err
 		}
 	}
 	return true, nil
 }
 
 // attempt runs the steps that are due, overlapping, and answers the batches of those that succeed.
-func (r *rank) attempt(layer int, steps []step, repeated bool) (err error) {
+func (r *rank) attempt(layer int, steps []step) (err error) {
 	due := func(yield func(int, *step) bool) {
 		for i := range steps {
 			if steps[i].due && !yield(i, &steps[i]) {
@@ -64,11 +75,12 @@ func (r *rank) attempt(layer int, steps []step, repeated bool) (err error) {
 			}
 		}
 	}
-	for i, s := range due {
-		if !repeated {
-			if l := r.lanes.await(i, r.patience); l != nil && l.layer == layer {
+	for _, s := range due {
+		if s.slot != noSlot {
+			if l := r.lanes.await(s.slot, r.patience); l != nil && l.layer == layer {
 				s.lane = l
 			}
+			s.slot = noSlot
 		}
 		var in ep.Batch
 		if s.lane != nil {

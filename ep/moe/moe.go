@@ -23,8 +23,8 @@ type Model struct {
 	// It refuses GPU, MaxRows, CombineOnly, Handles and the layout PerRank.
 	Shape ep.Config
 	// Weights tells where the experts come from: at least Layers, Slots and Load, or else Arrays and LoadSlot in place
-	// of Load. Serve sets Experts and AvoidSlowRanks. It loads this rank's first experts, unless Initial or Loaded is set.
-	// By default a drain needs only the room for each expert once.
+	// of Load. Serve sets Experts and AvoidSlowRanks. It loads the first experts as it does lost ones, unless Initial or
+	// Loaded is set. By default a drain needs only the room for each expert once.
 	Weights elastic.Config
 	// Expert computes the rows of one expert into y, which is [rows, Hidden]. weights has what Load has returned, or the
 	// expert's slot of each array. Of rows, X is set, and Scales and Extra if Shape has them. Serve makes one call at a time.
@@ -32,7 +32,12 @@ type Model struct {
 	// The result for a row must depend on that row alone. Expert may overwrite its rows. After an error or a panic,
 	// Serve dispatches the rows again, and passes each batch's rows separately. Only the batches that fail again
 	// get an error. If this rank's experts also fail on a row of zeros, and other ranks' do not, this rank leaves.
+	// If it crashes or hangs, its rank is lost. A batch fails when it has been in three such steps in a row, or alone in two.
 	Expert func(layer int, weights [][]byte, rows ep.Batch, y ep.Tensor) error
+	// Status, if set, is called whenever the status of the experts changes, also while no Pass runs. The rank is ready
+	// for requests from the first call with Missing == 0, for as long as that holds and Serve runs. All ranks wait
+	// during the call.
+	Status func(elastic.Status)
 }
 
 // A Pass takes one batch through the model. It calls step for each layer, and may skip layers, start again, or return at
@@ -42,12 +47,12 @@ type Model struct {
 // continues later.
 type Pass func(step Step)
 
-// Step sends a batch to its experts in one layer, and returns when out has their weighted sums. It waits while a lost
-// expert is being loaded again. An error concerns only this batch, and out is then unchanged.
+// Step sends a batch to its experts in one layer, and returns when out has their weighted sums. It waits while
+// experts are being loaded. An error concerns only this batch, and out is then unchanged.
 type Step func(layer int, in ep.Batch, out *ep.Output) error
 
 // ErrUnavailable matches the error of a Step while some expert has no replica. That happens at once if the
-// remaining ranks lack the slots, and otherwise if the expert is not back within the world's timeout.
+// remaining ranks lack the slots, and otherwise when no rank's loads have progressed for the world's timeout.
 var ErrUnavailable = errors.New("moe: some experts are on no rank")
 
 // Serve runs the passes that it receives, and computes this rank's experts for all ranks. A rank without
@@ -55,6 +60,7 @@ var ErrUnavailable = errors.New("moe: some experts are on no rank")
 //
 // When ctx ends, Serve takes no further Pass, and waits for those that run. It then hands its experts over, leaves the
 // world, and returns nil. While the others lack the room for them it goes on serving, unless they all stop too.
+// If the first experts are still being loaded, it fails the waiting steps and leaves at once.
 // After an error, the others see a lost rank.
 func Serve(ctx context.Context, w *pg.World, model Model, passes <-chan Pass) (err error) {
 	defer w.Close()
@@ -63,9 +69,11 @@ func Serve(ctx context.Context, w *pg.World, model Model, passes <-chan Pass) (e
 		defer func() {
 			_ = w.Close() // first, so that the others do not wait for a load in progress
 			r.lanes.close(err)
-			_ = r.weights.Close()
+			r.closeWeights()
 		}()
 		err = r.serve()
+	} else if ctx.Err() != nil && errors.Is(err, ctx.Err()) {
+		return nil
 	}
 	if err != nil {
 		return fmt.Errorf("moe: rank %d: %w", w.Rank(), err)

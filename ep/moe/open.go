@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"time"
 
@@ -15,30 +14,36 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// open makes the calls that a replacement must repeat, and no others.
+// open makes the calls that a replacement must repeat, and no others. It loads nothing unless the program has set
+// Initial: a start is a repair in which all experts are missing.
 func open(stopping context.Context, w *pg.World, m Model, passes <-chan Pass) (*rank, error) {
-	ctx := context.WithoutCancel(stopping) // a cancelled collective would end this rank without a drain
+	placed, isReplacement := m.Shape.Placement != nil, w.Joined().Replacement
 	if err := m.check(w.Size()); err != nil {
 		return nil, err
 	}
-	root, err := ep.New(ctx, w.Group, m.Shape)
+	brings := m.Weights.Initial != nil || m.Weights.Loaded != nil || isReplacement
+	if !brings && m.Weights.Arrays != nil && m.Weights.LoadSlot == nil {
+		return nil, errors.New("Model.Weights has Arrays, but neither LoadSlot nor Loaded")
+	}
+	root, err := ep.New(stopping, w.Group, m.Shape)
 	if err != nil {
 		return nil, err
 	}
 	r := &rank{
-		ctx: ctx, stopping: stopping, world: w, patience: min(time.Second, w.Options().Timeout/4),
-		log: cmp.Or(m.Weights.Log, w.Internal(epport.Key{}).Log()),
+		ctx:      context.WithoutCancel(stopping), // a cancelled collective would end this rank without a drain
+		stopping: stopping, world: w, patience: min(time.Second, w.Options().Timeout/4),
+		log:    cmp.Or(m.Weights.Log, w.Internal(epport.Key{}).Log()),
+		outage: outage{timeout: w.Options().Timeout, hasServed: isReplacement, hook: m.Status},
 	}
-	chosen := m.Weights.Initial != nil || m.Weights.Loaded != nil
-	if w.Joined().Replacement {
+	if isReplacement {
 		m.Weights.Initial = nil
-	} else if !chosen {
-		if err := preload(ctx, &m.Weights, root.Config().Placement, w.Rank()); err != nil {
-			return nil, err
-		}
 	}
-	if r.weights, err = elastic.New(ctx, w.Group, m.Weights); err != nil {
+	r.outage.watchLoads(&m.Weights)
+	if r.weights, err = elastic.New(stopping, w.Group, m.Weights); err != nil {
 		return nil, err
+	}
+	if placed && !brings {
+		r.weights.BeginWith(epport.Key{}, firstExperts(m.Shape.Placement, w.Rank(), m.Weights.Slots))
 	}
 	for layer := range m.Weights.Layers {
 		b, err := root.Derive(root.Config())
@@ -54,30 +59,11 @@ func open(stopping context.Context, w *pg.World, m Model, passes <-chan Pass) (*
 	return r, nil
 }
 
-// preload gives a rank of a new group as many of its experts as fit, the first replicas first.
-func preload(ctx context.Context, c *elastic.Config, p *route.Placement, rank int) error {
+// firstExperts returns as many of a rank's experts as fit, the first replicas first.
+func firstExperts(p *route.Placement, rank, slots int) []int {
 	held := p.Resident(rank)
 	slices.SortStableFunc(held, func(a, b int) int {
 		return slices.Index(p.Replicas[a], rank) - slices.Index(p.Replicas[b], rank)
 	})
-	held = held[:min(len(held), max(c.Slots, 0))]
-	if c.Arrays == nil {
-		c.Initial = &route.Placement{Experts: p.Experts, Ranks: p.Ranks, Replicas: make([][]int, p.Experts), Partial: true}
-		for _, e := range held {
-			c.Initial.Replicas[e] = []int{rank}
-		}
-		return nil
-	}
-	if c.LoadSlot == nil {
-		return errors.New("Model.Weights has Arrays, but neither LoadSlot nor Loaded")
-	}
-	c.Loaded = held
-	for layer := range min(c.Layers, len(c.Arrays)) {
-		for slot, e := range held {
-			if err := c.LoadSlot(ctx, layer, e, slot); err != nil {
-				return fmt.Errorf("cannot load expert %d of layer %d: %w", e, layer, err)
-			}
-		}
-	}
-	return nil
+	return held[:min(len(held), slots)]
 }

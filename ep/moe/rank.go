@@ -1,6 +1,7 @@
 package moe
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/serry-project/serry/ep"
 	"github.com/serry-project/serry/ep/elastic"
+	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/pg"
 )
 
@@ -24,37 +26,94 @@ type rank struct {
 	layers   []*ep.Buffer
 	experts  *experts
 	lanes    *lanes
+	outage   outage
 
-	patience     time.Duration // how long all ranks wait for a Pass between two layers
-	lastRound    time.Duration // how long the layers took
-	status       elastic.Status
-	missingSince time.Time // since when Status.Missing has not fallen
-	draining     bool      // it has asked for a drain
-	refusedAt    time.Time // when its drain was first refused
-	warned       bool      // of that
-	demand       [2]int64  // the most batches of any rank, and minus the first layer that one needs
+	patience  time.Duration // how long all ranks wait for a Pass between two layers
+	lastRound time.Duration // how long the layers took
+	active    pg.Set        // the ranks at the start of the round, or after its last loss
+	draining  bool          // it has asked for a drain
+	refusedAt time.Time     // when its drain was first refused
+	warned    bool          // of that
+	demand    demand
+	own       []int64 // the input of reduce
 }
+
+// demand is what a rank wants of the next round. The ranks take the maximum of each element.
+type demand [5]int64
+
+const (
+	wantsBatches     = iota // how many
+	wantsLayer              // minus the first layer that one needs
+	wantsRepeats            // 1 if its passes have lately sent a layer more than once
+	wantsSuspect            // 1 + rank*layers + layer, for a batch that must run alone
+	wantsFailedStart        // 1 + its rank, if it gives up the start
+)
 
 func (r *rank) serve() error {
 	for {
 		if err := r.sync(); err != nil {
 			return err
 		}
-		if r.stopping.Err() != nil && r.drained() {
+		if r.stopping.Err() != nil && (!r.outage.hasServed || r.drained()) {
 			return r.world.Leave(r.ctx)
 		}
-		// A Pass that has just had its last layer may start again soon, but a new one may also wait for its client.
-		n, first := r.lanes.gather(min(r.patience, time.Millisecond+r.lastRound/4))
-		r.demand = [2]int64{int64(n), int64(-first)}
-		result, err := r.maximize(r.demand[:])
+		idleRound, err := r.agreeOnRound()
 		if err != nil {
 			return err
 		}
-		if r.demand[0] == 0 || r.status.Missing > 0 {
-			r.idle(result.Seq)
-		} else if err := r.round(int(r.demand[0]), int(-r.demand[1])); err != nil {
+		began := time.Now()
+		switch d := &r.demand; {
+		case d[wantsBatches] == 0 || r.outage.status.Missing > 0:
+			r.idle(idleRound)
+		case d[wantsSuspect] > 0:
+			err = r.runAlone(int(d[wantsSuspect]-1)/len(r.layers), int(d[wantsSuspect]-1)%len(r.layers))
+		default:
+			err = r.round(int(d[wantsBatches]), int(-d[wantsLayer]), d[wantsRepeats] > 0)
+			r.lastRound = time.Since(began)
+		}
+		if err != nil {
 			return err
 		}
+	}
+}
+
+// agreeOnRound sets r.demand, and returns the number of its AllReduce.
+func (r *rank) agreeOnRound() (uint64, error) {
+	// A Pass that has just had its last layer may start again soon, but a new one may also wait for its client.
+	n, first := r.lanes.gather(min(r.patience, time.Millisecond+r.lastRound/4))
+	r.demand = demand{wantsBatches: int64(n), wantsLayer: int64(-first)}
+	if r.lanes.repeatsLayers() {
+		r.demand[wantsRepeats] = 1
+	}
+	if l := r.lanes.suspect(); l != nil {
+		r.demand[wantsSuspect] = int64(1 + r.world.Rank()*len(r.layers) + l.layer)
+	}
+	failure := r.outage.failedStart(len(r.layers) * r.experts.Shape.Experts)
+	if failure != nil {
+		r.demand[wantsFailedStart] = int64(1 + r.world.Rank())
+	}
+	result, err := r.reduce(r.demand[:], pg.Max)
+	r.active = result.Active
+	if quitter := r.demand[wantsFailedStart] - 1; err == nil && quitter >= 0 {
+		err = cmp.Or(failure, fmt.Errorf("the start has failed, because rank %d cannot load its experts; see its error", quitter))
+	}
+	return result.Seq, err
+}
+
+// closeLimit is how long Serve waits at its end for a load that ignores its context.
+const closeLimit = 2 * time.Second
+
+func (r *rank) closeWeights() {
+	closed := make(chan struct{})
+	go func() {
+		defer bug.Caught()
+		defer close(closed)
+		_ = r.weights.Close()
+	}()
+	select {
+	case <-closed:
+	case <-time.After(closeLimit):
+		r.log.Warn("a load has not returned, and may still write to its slot")
 	}
 }
 
@@ -67,11 +126,11 @@ func (r *rank) mayRepeat(err error) bool {
 	return err == nil
 }
 
-// maximize replaces each value with its maximum over all ranks.
-func (r *rank) maximize(values []int64) (pg.Result, error) {
-	own := append(make([]int64, 0, 2), values...)
+// reduce replaces each value with its reduction over all ranks.
+func (r *rank) reduce(values []int64, op pg.ReduceOp) (pg.Result, error) {
+	r.own = append(r.own[:0], values...)
 	for {
-		result, err := r.world.AllReduce(r.ctx, pg.I64(values), pg.I64(own), pg.Max)
+		result, err := r.world.AllReduce(r.ctx, pg.I64(values), pg.I64(r.own), op)
 		if !r.mayRepeat(err) {
 			return result, err
 		}
@@ -97,16 +156,14 @@ func (r *rank) switchPlacements() error {
 	for i := 0; i < len(r.layers) && status.Changed && err == nil; i++ {
 		err = r.layers[i].SetPlacement(r.weights.Placement(i))
 	}
-	neverFitted := status.NoRoom && r.status.Version == 0 && !r.world.Joined().Replacement
+	neverFitted := status.NoRoom && !r.outage.hasServed
 	if neverFitted && !slices.Contains(r.weights.Speeds(), 0) {
 		return fmt.Errorf("the %d ranks have too few slots for the %d experts of a layer; raise Slots, or add ranks",
 			r.world.Size(), r.experts.Shape.Experts)
 	}
-	progressed := status.Missing < r.status.Missing || r.status.NoRoom
-	if r.status.Missing == 0 || progressed {
-		r.missingSince = time.Now()
+	if err == nil {
+		r.outage.observe(status)
 	}
-	r.status = status
 	return err
 }
 
@@ -131,39 +188,54 @@ func (r *rank) drained() bool {
 	return done
 }
 
-// refusal returns the error of all steps, if they should not wait for the missing experts.
-func (r *rank) refusal() error {
-	timeout := r.world.Options().Timeout
-	switch {
-	case r.status.NoRoom:
-		return fmt.Errorf("%w: the remaining ranks have too few slots for the %d experts of a layer; replace the lost ranks",
-			ErrUnavailable, r.experts.Shape.Experts)
-	case r.status.Missing > 0 && time.Since(r.missingSince) > timeout:
-		return fmt.Errorf("%w: %d, in all layers, have not been loaded again within %v; the ranks' logs show any errors",
-			ErrUnavailable, r.status.Missing, timeout)
+// syncEvery is the number of steps between two calls of Sync while experts move. Ranks with full slots
+// need dozens of calls for a drain.
+const syncEvery = 4
+
+// round runs the layers from the first on, for n batches. It ends early if an expert is lost, or a batch is suspect.
+//
+// With repeats, the ranks agree on each next layer. A round may then repeat as many layers as the model has, so
+// that a Pass which stays in one does not hold up the others for ever.
+func (r *rank) round(n, first int, repeats bool) error {
+	for layer, steps, budget := first, 0, len(r.layers); layer < len(r.layers); steps++ {
+		if r.outage.status.Busy && steps > 0 && steps%syncEvery == 0 {
+			if r.draining { // otherwise this Sync would end a request that was refused
+				_, _ = r.weights.Drain()
+			}
+			if err := r.switchPlacements(); err != nil || r.outage.status.Missing > 0 {
+				return err
+			}
+		}
+		var overlapping [overlap]step
+		for i := range n {
+			overlapping[i].slot = i
+		}
+		if goesOn, err := r.runLayer(layer, overlapping[:n]); err != nil || !goesOn {
+			return err
+		}
+		if !repeats {
+			layer++
+			continue
+		}
+		wanted := r.demand[wantsLayer:][:1]
+		wanted[0] = int64(r.lanes.nextLayer(n, layer+1-min(budget, 1), r.patience))
+		if _, err := r.reduce(wanted, pg.Min); err != nil {
+			return err
+		}
+		if int(wanted[0]) == layer {
+			budget--
+		}
+		layer = int(wanted[0])
 	}
 	return nil
 }
 
-// syncEvery is the number of layers between two calls of Sync while experts move. Ranks with full slots
-// need dozens of calls for a drain.
-const syncEvery = 4
-
-// round runs the layers from the first on, for n batches. It ends early if an expert is lost.
-func (r *rank) round(n, first int) error {
-	defer func(began time.Time) { r.lastRound = time.Since(began) }(time.Now())
-	for layer := first; layer < len(r.layers); layer++ {
-		if r.status.Busy && layer > first && layer%syncEvery == 0 {
-			if r.draining { // otherwise this Sync would end a request that was refused
-				_, _ = r.weights.Drain()
-			}
-			if err := r.switchPlacements(); err != nil || r.status.Missing > 0 {
-				return err
-			}
-		}
-		if covered, err := r.runLayer(layer, n); err != nil || !covered {
-			return err
-		}
+// runAlone runs one step, for a rank's suspect.
+func (r *rank) runAlone(rank, layer int) error {
+	alone := []step{{slot: noSlot}}
+	if rank == r.world.Rank() {
+		alone[0].lane = r.lanes.suspect()
 	}
-	return nil
+	_, err := r.runLayer(layer, alone)
+	return err
 }

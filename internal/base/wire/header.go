@@ -94,6 +94,7 @@ const (
 	KindQuit      Kind = 40 // the sender has stopped using the group
 	KindReport    Kind = 41 // how the sender spends its time, for the diagnosis of slowdowns
 	KindSummary   Kind = 42 // the contribution for those ranks of the receiver's host that get no rows
+	KindLoading   Kind = 43 // the sender is loading weights, and makes progress
 )
 
 // Size of an encoded Header in bytes.

@@ -66,7 +66,8 @@ var (
 	ExpertSeconds = counter("serry_ep_compute_seconds_total",
 		"Time that this process's experts have taken for the rows in serry_ep_rows_total.")
 	MissingExperts = gauge("serry_ep_missing_experts",
-		"Experts without a live replica in the latest step of each expert-parallel buffer. Tokens that choose them get incomplete output or an error.")
+		"Experts without a live replica, as a repairer or the latest step of each buffer has found. "+
+			"Tokens that choose them wait, or get incomplete output or an error.")
 	ExpertsAtRisk = gauge("serry_ep_experts_at_risk",
 		"Experts with live replicas on at most one rank or host, in the latest step of each buffer. At 0, all survive one more such loss.",
 		"loss")

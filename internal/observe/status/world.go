@@ -60,6 +60,8 @@ type Rank struct {
 	WaitShareFor map[int]float64 `json:"wait_share_for,omitempty"`
 
 	Work Work `json:"experts,omitzero"`
+
+	MissingExperts int `json:"missing_experts,omitempty"` // as in the metric serry_ep_missing_experts
 }
 
 // Group is what a rank does in one group.
@@ -101,7 +103,7 @@ type Wait struct {
 
 // Verdict says whether the world is stuck, and which ranks are the cause.
 type Verdict struct {
-	Stuck    bool     `json:"stuck"`              // a rank has waited for a long time, or is lost
+	Stuck    bool     `json:"stuck"`              // a rank has waited for a long time or is lost, or experts are missing
 	Culprits []int    `json:"culprits,omitempty"` // the ranks that others wait for, that are lost, or that are in a deadlock
 	Sentence string   `json:"sentence"`
 	Advice   []string `json:"advice,omitempty"` // what the operator can do
@@ -205,6 +207,29 @@ func (w *World) Judge(after time.Duration) {
 	v.Slowdowns = Slowdowns(members) // also if it is stuck: a slow step may last that long
 	w.Verdict = v
 	w.judgeLost()
+	w.judgeOutage(members)
+}
+
+// judgeOutage puts missing experts at the front of the verdict. The ranks may be healthy, but they cannot serve.
+func (w *World) judgeOutage(members []*Rank) {
+	missing := 0
+	for _, r := range members {
+		if r.State == Running {
+			missing = max(missing, r.MissingExperts)
+		}
+	}
+	if missing == 0 {
+		return
+	}
+	says := fmt.Sprintf("%d experts have no live replica", missing)
+	if missing == 1 {
+		says = "1 expert has no live replica"
+	}
+	if w.Stuck {
+		says += "; " + w.Sentence
+	}
+	w.Stuck, w.Sentence = true, says
+	w.Advice = append(w.Advice, "if the number of missing experts does not fall, see the ranks' logs for failed loads or a lack of slots")
 }
 
 // judgeLost adds the lost ranks to the verdict. The others continue without them, but the world is incomplete.

@@ -99,6 +99,9 @@ func (c *Card) Over(why error) { c.show.Change(func(x *probe.Card) { x.Over = wh
 // Unreported shows whether this process has been evicted without the program having been told.
 func (c *Card) Unreported(is bool) { c.show.Unreported(is) }
 
+// MissingExperts shows how many experts have no live replica.
+func (c *Card) MissingExperts(n int) { c.show.MissingExperts(n) }
+
 // IsUnreported returns what Unreported has shown last.
 func (c *Card) IsUnreported() bool { return c.show.IsUnreported() }
 

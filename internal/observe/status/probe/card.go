@@ -63,6 +63,7 @@ type Gone struct {
 //	16     the Boundary in which the program waits, or 0 (8)
 //	24     since when it waits there, on the process's clock (8)
 //	32     1 if the process has been evicted, and its program has not been told (8)
+//	40     the number of experts without a live replica (8)
 //	64     the transport of the link to each rank (1 each)
 //	1088   the shares of time that it has waited (shares.go), then its wait for a quorum (quorum.go) and its work (work.go)
 //	4096   record 0; record 1 starts in the middle of the remaining space
@@ -141,6 +142,16 @@ func (s *Show) Unreported(is bool) {
 		word = 1
 	}
 	host.Word64(s.mem, unreportedAt).Store(word)
+}
+
+// missingAt is the offset of the word that MissingExperts sets.
+const missingAt = 40
+
+// MissingExperts shows how many experts have no live replica.
+func (s *Show) MissingExperts(n int) {
+	if s != nil {
+		host.Word64(s.mem, missingAt).Store(uint64(n))
+	}
 }
 
 // IsUnreported returns what Unreported has shown last.
@@ -244,7 +255,8 @@ type statusPage struct {
 	since    time.Duration
 	links    map[string][]int
 
-	unreported bool // see Show.Unreported
+	unreported     bool // see Show.Unreported
+	missingExperts int
 
 	quorum       *status.QuorumWait
 	work         status.Work
@@ -259,7 +271,7 @@ func readCard(r *io.SectionReader) (l statusPage, err error) {
 		return l, fmt.Errorf("its status page has an invalid size of %d bytes", r.Size())
 	}
 	for range 100 {
-		var h [unreportedAt + 8]byte
+		var h [missingAt + 8]byte
 		if _, err := r.ReadAt(h[:], 0); err != nil {
 			return l, err
 		}
@@ -282,6 +294,7 @@ func readCard(r *io.SectionReader) (l statusPage, err error) {
 		}
 		l = statusPage{zero: time.Duration(le.Uint64(h[8:])), boundary: le.Uint64(h[16:]), since: time.Duration(le.Uint64(h[24:]))}
 		l.unreported = le.Uint64(h[unreportedAt:]) != 0
+		l.missingExperts = int(le.Uint32(h[missingAt:]))
 		l.Card, err = decodeCard(b[recordHead:][:size])
 		l.links = readLinks(r, l.Members)
 		now := time.Duration(host.Mono()) - l.zero

@@ -270,7 +270,7 @@ func (s *seen) rank(hostname string) status.Rank {
 		return r
 	}
 	r.Links, r.WaitShare, r.WaitShareFor, r.Quorum = s.links, s.waitShare, s.waitShareFor, s.quorum
-	r.Work = s.work
+	r.Work, r.MissingExperts = s.work, s.missingExperts
 	now := time.Duration(host.Mono()) - s.zero
 	groups, err := collectives.Look(s.arena, s.arena.Size())
 	if err != nil {
