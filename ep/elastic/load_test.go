@@ -171,6 +171,37 @@ func TestChecksumsFollowRewrite(t *testing.T) {
 	}
 }
 
+// Storage has the old version. An expert that the Rewrite has left alone matches it, but shows nothing.
+func TestAnUnchangedExpertIsNoWitness(t *testing.T) {
+	t.Parallel()
+	c := newTight(t)
+	require.NoError(t, c.all(func(_ int, x *tightRank) error {
+		return x.Rewrite(1, func() error {
+			for expert := 1; expert < 4; expert++ {
+				if slot := x.Slot(0, expert); slot >= 0 {
+					x.slots[slot] += 10
+				}
+			}
+			return nil
+		})
+	}))
+	c.kill(1) // the only holder of expert 3, before the others have learned its new checksum
+	sync := func() Status {
+		require.NoError(t, c.all(func(_ int, x *tightRank) error {
+			_, err := x.Sync(t.Context())
+			return err
+		}))
+		time.Sleep(time.Millisecond)
+		return c.ranks[0].status
+	}
+	for from := c.loads.Load(); c.loads.Load() <= from+1; {
+		require.Positive(t, sync().Missing, "the old weights of expert 3 are in service")
+	}
+	for range 100 {
+		require.Positive(t, sync().Missing, "the old weights of expert 3 are in service")
+	}
+}
+
 func TestChecksumsReachJoiners(t *testing.T) {
 	long.Slow(t)
 	t.Parallel()

@@ -10,14 +10,17 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// settle simulates Sync and the workers after a change of the ranks, for one layer with Config.Arrays. It returns
-// the arrangement at the end, and how many proposals had missing experts.
-func settle(t *testing.T, r roster, loads []int64) (_ *arrangement, lacking int) {
+// settle simulates Sync and the workers after a change of the ranks, with Config.Arrays. It returns
+// the arrangement at the end, and how many proposals had missing experts. It shows each proposal to the watchers.
+func settle(t *testing.T, r roster, loads []int64, watchers ...func(proposal)) (_ *arrangement, lacking int) {
 	r.grantDrains()
 	present, unbalanced := arrange(r, false), true
 	for s := (survey{roster: r, loads: loads, regrouped: true}); ; s = (survey{roster: r, loads: loads}) {
 		p := s.propose(present, false)
 		require.LessOrEqual(t, p.health.Missing, present.health.Missing)
+		for _, watch := range watchers {
+			watch(p)
+		}
 		lacking += min(p.health.Missing, 1)
 		require.Less(t, lacking, 100)
 		present, r = p.arrangement, slices.Clone(p.roster)
@@ -47,9 +50,16 @@ const brokenStorage = "broken" // as the format of a member
 // obtain does what worker.run does.
 func (m *member) obtain(n needs, stalled bool) progress {
 	add := func(list []int) (added int) {
-		for _, index := range list[:min(len(list), m.slots-len(m.replicas))] {
-			m.replicas, added = append(slices.Clone(m.replicas), index), added+1
+		used := make([]int, m.layers)
+		for _, index := range m.replicas {
+			used[index/m.experts]++
 		}
+		for _, index := range list {
+			if used[index/m.experts]++; used[index/m.experts] <= m.slots {
+				m.replicas, added = append(slices.Clip(m.replicas), index), added+1
+			}
+		}
+		m.replicas = slices.Clone(m.replicas)
 		slices.Sort(m.replicas)
 		return added
 	}

@@ -1,0 +1,80 @@
+package elastic
+
+import (
+	"math"
+	"math/rand/v2"
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/serry-project/serry/internal/testing/long"
+)
+
+// deepSeek returns 32 ranks on 4 hosts, with 288 slots for the 256 experts of each layer, after their start.
+func deepSeek(t *testing.T, layers int, skew float64) (roster, []int64) {
+	r, loads, random := make(roster, 32), make([]int64, layers*256), rand.New(rand.NewPCG(1, 2))
+	for rank := range r {
+		r[rank] = member{
+			id: 1, layers: layers, experts: 256, minReplicas: 2, slots: 9, host: uint64(1 + rank/8),
+			usesArrays: true, canLoad: true, acceptsOne: true,
+		}
+	}
+	for i := range loads {
+		loads[i] = int64(500 * math.Exp(skew*random.NormFloat64()))
+	}
+	a, _ := settle(t, r, loads)
+	return a.roster, loads
+}
+
+// loadsByRank returns how many experts without a holder the plan for a repair gives to each rank.
+func loadsByRank(r roster, loads []int64) (counts []int, total int) {
+	holders := r.holders()
+	counts = make([]int, len(r))
+	for _, rank := range r.live() {
+		for _, index := range need(r.targetOf(rank, loads, 1)) {
+			if len(holders[index]) == 0 {
+				counts[rank]++
+				total++
+			}
+		}
+	}
+	return counts, total
+}
+
+func TestSurvivorsShareReloadsAndDrains(t *testing.T) {
+	layers := 4
+	if long.Enabled {
+		layers = 58
+	}
+	for _, skew := range []float64{0, 1} {
+		start, loads := deepSeek(t, layers, skew)
+		for _, victim := range []int{0, 31} {
+			r := slices.Clone(start)
+			r[victim] = member{}
+			counts, total := loadsByRank(r, loads)
+			require.LessOrEqual(t, slices.Max(counts), 3*(total+30)/31, "%v", counts)
+
+			r = slices.Clone(start)
+			r[victim].draining = true
+			rounds := 0
+			a, _ := settle(t, r, loads, func(p proposal) {
+				if !p.roster.released(victim) {
+					rounds++
+				}
+			})
+			t.Logf("skew %v, rank %d: at most %d of %d loads on a rank; a drain of %d rounds", skew, victim, slices.Max(counts), total, rounds)
+			require.True(t, a.roster.released(victim))
+			require.LessOrEqual(t, rounds, 4)
+		}
+	}
+}
+
+func TestOtherHostsLoadAfterAFailure(t *testing.T) {
+	start, loads := deepSeek(t, 2, 0)
+	r := slices.Clone(start)
+	r[31], r[3].loadFailed, r[9].loadFailed = member{}, true, true
+	counts, total := loadsByRank(r, loads)
+	require.Positive(t, total)
+	require.Zero(t, slices.Max(counts[:16]), "%v", counts)
+}
