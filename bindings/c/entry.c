@@ -207,6 +207,12 @@ int serry_ep_combine_if_routed(serry_ep_step step, const void *y, const float *w
 
 int serry_steps(serry_steps_call *call, serry_error *error) { GO(goSteps(call, error)); }
 
+int serry_serving(serry_group group, uint32_t verb, int64_t *value, serry_error *error) { GO(goServing(group, verb, value, error)); }
+
+int serry_elastic_planned(serry_elastic elastic, uint32_t layer, int32_t *planned, serry_error *error) {
+  GO(goElasticPlanned(elastic, layer, planned, error));
+}
+
 void serry_step_forget(serry_ep_step step) {
   if (!is_forked()) goStepForget(step);
 }

@@ -5,6 +5,7 @@
 #ifndef SERRY_STEPS_H
 #define SERRY_STEPS_H
 
+#include "serry_elastic.h"
 #include "serry_gpu.h"
 
 #ifdef __cplusplus
@@ -65,6 +66,18 @@ typedef struct serry_steps_call {
 
 SERRY_API int serry_steps(serry_steps_call *call, serry_error *error);
 SERRY_API void serry_step_forget(serry_ep_step step); /* it never waits, and a step that is not over keeps its place */
+
+/* What Python's serving loops need beside steps. */
+enum serry_serving_verb {
+  SERRY_SERVING_BEGIN_LOAD, /* from a timeout in nanoseconds to a token: no rank is late while this process loads */
+  SERRY_SERVING_END_LOAD, /* takes that token, or 0 */
+  SERRY_SERVING_COUNT_OUTAGE, /* adds to the number of missing experts that the process shows */
+  SERRY_SERVING_ADMIT_IF_QUIET, /* with 1, a boundary admits nobody while the process has operations in flight */
+};
+SERRY_API int serry_serving(serry_group group, uint32_t verb, int64_t *value, serry_error *error);
+
+/* serry_elastic_planned sets planned [experts] to 1 for the experts of a layer that the present plan gives to this rank. */
+SERRY_API int serry_elastic_planned(serry_elastic elastic, uint32_t layer, int32_t *planned, serry_error *error);
 
 #ifdef __cplusplus
 }

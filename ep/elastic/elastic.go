@@ -277,6 +277,16 @@ func (m *Manager) BeginWith(_ epport.Key, experts []int) {
 	}
 }
 
+// Planned is for serry's own packages. It returns the experts of a layer that the present plan gives to this rank.
+func (m *Manager) Planned(_ epport.Key, layer int) (experts []int) {
+	for _, index := range m.worker.goal() {
+		if index/m.cfg.Experts == layer {
+			experts = append(experts, index%m.cfg.Experts)
+		}
+	}
+	return experts
+}
+
 // Placement returns the present placement of a layer. It must not be changed.
 func (m *Manager) Placement(layer int) *route.Placement { return m.serving.placements[layer] }
 

@@ -22,7 +22,7 @@ from serry_vllm._plan import Shares
 LAYERS, EXPERTS, HIDDEN = 3, 6, 8
 FORK = multiprocessing.get_context("fork")
 SCALES = torch.arange(1.0, 1 + LAYERS * EXPERTS).view(LAYERS, EXPERTS)
-HANGS = {"boundary": (serry, "boundary"), "sync": (serry.ep.Repair, "sync"), "layer": (Layer, "step"), "counts": (_rounds.np, "bincount")}
+HANGS = {"boundary": (serry, "boundary"), "sync": (serry.ep.Repair, "sync"), "layer": (Layer, "step"), "counts": (_rounds.Team, "meet")}
 done, missing_seen = FORK.Event(), FORK.Event()
 
 

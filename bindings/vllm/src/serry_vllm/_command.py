@@ -108,7 +108,7 @@ def parse(argv: list[str]) -> tuple[argparse.Namespace, list[str]]:
     add("--port", type=_number(0, 65535), default=8000, help="port to listen on; 0 for a free port (default 8000)")
     add("--rank-port", type=_number(1, 65535), default=0, metavar="PORT", help=_RANK_PORT)
     add("--rank-timeout", type=_seconds, default=30.0, metavar="TIME", help="a rank that is this late in a layer is evicted (default 30s)")
-    add("--start-timeout", type=_seconds, default=1800.0, metavar="TIME", help="limit for the start of a rank (default 30m)")
+    add("--start-timeout", type=_seconds, default=1800.0, metavar="TIME", help="limit for a start without progress (default 30m)")
     add("--max-restarts", type=_number(-1, 10**9), default=-1, metavar="N", help="restarts of each rank (default -1: no limit)")
     add("--nnodes", type=_number(1, 1024), default=1, metavar="N", help="number of hosts; run the command on each (default 1)")
     add("--node-rank", type=_number(0, 1023), default=0, metavar="N", help="index of this host, from 0")

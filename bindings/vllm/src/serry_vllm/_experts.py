@@ -27,6 +27,9 @@ logger = init_logger("vllm.serry")  # vLLM shows only the loggers below its own
 layers: dict[str, SerryRoutedExperts] = {}
 """Those that use serry, by name, in the order of the model."""
 
+on_load: Callable[[], object] = bool
+"""Is called for each tensor of experts that vLLM has read."""
+
 Route = Callable[[torch.Tensor, torch.Tensor, torch.Tensor], torch.Tensor]
 """Runs a layer over all ranks: from tokens, weights and experts to the weighted sums."""
 
@@ -104,6 +107,7 @@ class SerryRoutedExperts(RoutedExperts):  # type: ignore[misc]
     def weight_loader(
         self, param: Any, loaded_weight: torch.Tensor, weight_name: str, shard_id: str, expert_id: int, *args: Any, **kwargs: Any
     ) -> Any:
+        on_load()
         if self.serry_share is not None and loaded_weight.dim() == 3:
             expert_id = max(self.serry_share)  # all experts come at once, but vLLM skips them unless the one that it names is here
         return super().weight_loader(param, loaded_weight, weight_name, shard_id, expert_id, *args, **kwargs)

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from . import _check, _ports, _watch
-from ._plan import GIB, Refused, WrongArguments
+from ._plan import GIB, LONGEST_START, Refused, WrongArguments
 from ._proxy import Proxy, answers
 from ._state import Files, Settings, write_whole
 from ._watch import Rank, World
@@ -169,7 +169,7 @@ class Launcher:
         text = f"starting {s.ranks_per_host} ranks, which {cores}; each loads {len(s.shares.of(0, experts))} of {experts} experts"
         text += f" and has {checked['cache_bytes'] / GIB:.2f} GiB of KV cache" if checked["cache_bytes"] else ""
         self._say("starting", text, cores=s.cores, experts=experts)
-        environment.setdefault("VLLM_ENGINE_READY_TIMEOUT_S", str(int(s.start_timeout) + 60))
+        environment.setdefault("VLLM_ENGINE_READY_TIMEOUT_S", str(int(LONGEST_START * s.start_timeout) + 60))
         environment.setdefault("VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS", str(int(s.start_timeout)))  # a step can wait for a replacement
         (self._folder / "events").touch()
         arguments = [*self._arguments, *checked["arguments"], "--disable-access-log-for-endpoints", "/health"]
@@ -214,14 +214,16 @@ class Launcher:
             files = Files(self._folder, rank.pid)
             stage, rank.report = rank.report.stage, files.read()
             rank.heartbeats = {process: files.last_beat(process) for process in ("engine", "worker")}
+            rank.loaded = files.last_beat("load") or 0.0
             if rank.report.stage != stage:
                 self._said = time.monotonic()
                 self._say("stage", f"rank {rank.number} is {rank.report.stage}", rank=rank.number, pid=rank.pid, stage=rank.report.stage)
-        coverage = _watch.newest(ranks)
+        coverage, loaded = _watch.newest(ranks), max((rank.loaded for rank in ranks), default=0.0)
         self._world.update(coverage, self._dead)
         self._publish()
         for rank in ranks:
-            if not rank.killed and (why := _watch.hang(rank, coverage, time.monotonic(), s.rank_timeout, s.start_timeout)):
+            why = _watch.hang(rank, coverage, time.monotonic(), s.rank_timeout, s.start_timeout, loaded)
+            if why and not rank.killed:
                 rank.killed = True
                 self._kill(rank, why)
             elif rank.answered is not None and not rank.ready:

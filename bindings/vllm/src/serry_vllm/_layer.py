@@ -68,6 +68,8 @@ class Layer:
         choices = torch.empty((0, top_k), dtype=torch.int32)
         self.no_tokens = torch.empty((0, hidden), dtype=dtype), choices.float(), choices
         """The tensors of :meth:`step` for a rank that only computes for the others."""
+        self.has_failed = False
+        """The kernel has raised the error of the last step."""
         arithmetic = self._probe()
         self._arithmetic = arithmetic or _Arithmetic()
         self.exact = arithmetic is not None
@@ -88,11 +90,23 @@ class Layer:
         slots has the kernel's slot of each of buffer.local_experts(), unless they are in that order. owners is for Buffer.run.
         """
         experts, arithmetic = functools.partial(self._local_experts, slots), self._arithmetic
+        self.has_failed = False
         rows, adds_itself = x.to(self._dtype), arithmetic.fused and len(x) > 0
         out, _ = buffer.run(rows, ids, None if adds_itself else weights, experts, layer=number, owners=owners)
         return arithmetic.round(arithmetic.sum(out, weights) if adds_itself else out, x.dtype)
 
+    def test(self, slots: Sequence[int]) -> None:
+        """Runs the expert in each of some slots on a row of zeros."""
+        self._padded(slots, torch.zeros((len(slots), self._hidden), dtype=self._dtype), [1] * len(slots))
+
     def _local_experts(self, slots: Sequence[int] | None, rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
+        try:
+            return self._padded(slots, rows, counts)
+        except Exception:
+            self.has_failed = True
+            raise
+
+    def _padded(self, slots: Sequence[int] | None, rows: torch.Tensor, counts: list[int]) -> torch.Tensor:
         if not len(rows):
             return rows.float()
         held = np.array(range(len(counts)) if slots is None else slots, np.int32)  # torch takes several times as long

@@ -18,7 +18,8 @@ import torch
 import torch.distributed as dist
 
 from . import _experts
-from ._plan import PAUSE, Refused
+from ._plan import LONGEST_START, Refused
+from ._progress import LoadProgress
 from ._state import BEAT, Coverage, Report, Settings
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ class Member:
         self._world: Any = None
         self._rounds: Rounds | None = None
         self._beaten = 0.0
+        self.progress = LoadProgress(settings)
         self._idle = 0  # the empty rounds in a row, and so the same on all ranks
         self.patience = 0.0
         """How long to wait for the engine's next call before :meth:`serve`."""
@@ -62,7 +64,7 @@ class Member:
         assert self._rounds is not None
         with self._ending_rank_on_error():
             self._idle = 0 if self._rounds.serve() else self._idle + 1
-        self.patience = min(PAUSE, 0.002 * self._idle)
+        self.patience = self._rounds.pause(self._idle)
 
     def leave(self) -> None:
         """Tells the others, so that they need no majority to go on."""
@@ -97,7 +99,7 @@ class Member:
         from ._instance import Instance
         from ._rounds import Rounds
 
-        limit = timedelta(seconds=s.start_timeout)
+        limit = timedelta(seconds=LONGEST_START * s.start_timeout)
         store, rank, size = next(dist.rendezvous("serry://", timeout=limit))
         backend = worker.weight_transfer_engine
         instance = backend and Instance(backend, store, s, self._beat)
@@ -111,12 +113,14 @@ class Member:
             more = [torch.full((slots,), fingerprint) for _ in range(most + 1 - len(module.serry_kernel.tensors))]
             weights.append([t[:slots] for t in module.serry_kernel.tensors] + more)
             fingerprints += more
-        self._world = _world.join(store, "vllm", rank, size, limit, rejoin=None)
+        with self.progress.following_other_hosts():
+            self._world = _world.join(store, "vllm", rank, size, limit, rejoin=None)
         url = f"http://{self._host()}:{s.port}"
         try:
             identity = instance.identity if instance else 0
             timeout, read = timedelta(seconds=s.rank_timeout), functools.partial(self._read_experts, worker)
-            rounds = Rounds(self._world, timeout, s.shares, experts, layers, weights, read, url, self._observe, identity)
+            reach = functools.partial(self._reach_checkpoint, worker)
+            rounds = Rounds(self._world, timeout, s.shares, experts, layers, weights, read, url, self._observe, identity, reach)
             self.report(stage="starting its API server", url=url)
             rounds.serve()
         except ValueError as error:
@@ -136,6 +140,13 @@ class Member:
         backend, module = worker.weight_transfer_engine, list(_experts.layers.values())[index]
         receiver = backend.receiver if backend and backend.origin else None
         return read_experts(worker.get_model(), worker.vllm_config, module, experts, receiver, self._beat)
+
+    def _reach_checkpoint(self, worker: Any) -> None:
+        from ._reload import reach
+
+        backend = worker.weight_transfer_engine
+        if not (backend and backend.origin):
+            reach(worker.vllm_config.model_config)
 
     def _host(self) -> str:
         """Returns the address at which the proxies reach this rank."""

@@ -17,6 +17,9 @@ _LEAST_CACHE = GIB // 8
 #: The longest time between rounds while no rank has tokens, or experts are missing. A request can wait for so long.
 PAUSE = 0.1
 
+#: A start whose loads keep making progress may take so many times --start-timeout.
+LONGEST_START = 10
+
 
 class Refused(Exception):
     """The server cannot start. The text says why, and what to do."""

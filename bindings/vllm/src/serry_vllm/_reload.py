@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import torch
+from huggingface_hub import snapshot_download
 from vllm.config import set_current_vllm_config
 from vllm.logger import init_logger
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
@@ -90,6 +92,17 @@ def load(model: Any, config: Any, tensors: Named) -> None:
             # An output layer that is tied to the embedding loads nothing, so vLLM would keep its packed copy of the old weights.
             if isinstance(layer, ParallelLMHead) and isinstance(layer.quant_method, UnquantizedEmbeddingMethod):
                 layer.quant_method.process_weights_after_loading(layer)
+
+
+def reach(model_config: Any) -> None:
+    """Opens the files of a checkpoint, which hangs if their storage does. It leaves all errors to read_experts."""
+    folder = Path(model_config.model)
+    with contextlib.suppress(OSError, ValueError):
+        if not folder.is_dir():
+            folder = Path(snapshot_download(model_config.model, revision=model_config.revision, local_files_only=True))
+        for file in folder.glob("*.safetensors"):
+            with file.open("rb") as stream:
+                stream.read(1)
 
 
 def read_experts(model: Any, config: Any, module: Any, experts: list[int], receiver: Any, beat: Callable[[], None]) -> list[torch.Tensor]:

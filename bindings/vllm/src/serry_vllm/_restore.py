@@ -17,11 +17,12 @@ Read = Callable[[int, list[int]], Sequence[torch.Tensor]]
 class Restorer:
     """Reads a layer's missing experts together, because each reading passes over the whole checkpoint.
 
+    reach touches the storage, before the main thread is asked. If that hangs, the rank goes on serving, and other hosts load.
     timeout is in seconds, for the main thread to answer.
     """
 
-    def __init__(self, weights: Sequence[Sequence[torch.Tensor]], read: Read, timeout: float) -> None:
-        self._weights, self._read, self._timeout = weights, read, timeout
+    def __init__(self, weights: Sequence[Sequence[torch.Tensor]], read: Read, reach: Callable[[], None], timeout: float) -> None:
+        self._weights, self._read, self._reach, self._timeout = weights, read, reach, timeout
         self._lock = threading.Lock()  # guards the next two
         self._request: tuple[int, int, Future[list[torch.Tensor]]] | None = None
         self._paused = False
@@ -30,6 +31,7 @@ class Restorer:
     def load(self, layer: int, expert: int, slot: int) -> None:
         """Is Repair's load."""
         if (rows := self._ready.get((layer, expert))) is None:
+            self._reach()
             done: Future[list[torch.Tensor]] = Future()
             with self._lock:
                 if self._paused:
@@ -41,15 +43,19 @@ class Restorer:
                 raise RuntimeError(f"vLLM has prepared the experts of layer {layer} differently this time")
             ctypes.memmove(tensor[slot].data_ptr(), row.data_ptr(), row.nbytes)  # torch would start more OpenMP threads
 
-    def answer(self, missing: Sequence[tuple[int, int]]) -> None:
-        """Reads what load waits for. The main thread calls it between two rounds, with the missing layers and experts."""
+    def answer(self, missing: Sequence[tuple[int, int]], planned: Callable[[int], list[int]]) -> None:
+        """Reads what load waits for. The main thread calls it between two rounds, with the missing layers and experts.
+
+        planned returns the experts of a layer that this rank is to hold.
+        """
         with self._lock:
             request, self._request = self._request, None
         if request is None:
             self._ready = self._ready if missing else {}
             return
         layer, expert, done = request
-        experts = [expert, *(e for index, e in missing if index == layer and e > expert)][: len(self._weights[layer][0])]
+        later = (e for e in planned(layer) if e > expert and (layer, e) in missing)
+        experts = [expert, *later][: len(self._weights[layer][0])]
         self._ready = {}
         try:
             tensors = self._read(layer, experts)

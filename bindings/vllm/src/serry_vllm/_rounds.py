@@ -4,22 +4,25 @@ A round admits replacements, puts repaired replicas into service, and agrees on 
 run that layer and the following ones, with their own tokens or without. A step that lacks an expert ends the round; the ranks that
 had tokens ask for the same layer again, and get it once every expert has a live replica.
 
-Before each layer the ranks add up their rows for each expert, and choose its replica from that.
+Before each layer the ranks add up their rows for each expert, and choose its replica from that. A rank can then ask for the
+previous layer again, for a further chunk. A round does that at most as often as the model has layers, so nobody starves.
 """
 
 from __future__ import annotations
 
+import functools
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from datetime import timedelta
 from typing import Any
 
-import numpy as np
 import serry
 import serry.ep
 import torch
 import torch.distributed as dist
-from serry.ep import _balance, _world
+from serry.ep import _balance
+from serry.ep._blame import Batch, LayerStep
+from serry.ep._team import Team, idle_pause, loading
 
 from ._layer import Layer
 from ._plan import PAUSE, Shares
@@ -28,11 +31,47 @@ from ._state import Coverage
 
 _URL_BYTES = 96
 
+Tokens = tuple[torch.Tensor, torch.Tensor, torch.Tensor]
+"""The hidden states, their weights, and their experts."""
+
 
 class _Buffer(serry.ep.Buffer):
     """Steps wait for missing experts, so the library must not warn that tokens go without them."""
 
     _quiet = True
+
+
+class _Step(LayerStep):
+    """run is Layer.step with the tokens and the owners left open."""
+
+    def __init__(
+        self,
+        team: Team,
+        layer: Layer,
+        run: Callable[..., torch.Tensor],
+        tokens: Tokens,
+        slots: Sequence[int],
+        holders: Sequence[Sequence[int]],
+        speeds: Sequence[int],
+    ) -> None:
+        super().__init__(team)
+        self._layer, self._run, self._tokens, self._slots, self._holders, self._speeds = layer, run, tokens, slots, holders, speeds
+
+    def step(self, sends: bool, together: bool) -> torch.Tensor:
+        tokens, owners = self._tokens if sends else self._layer.no_tokens, None
+        if together and len(tokens[0]):
+            owners = _balance.choose(self.team.rows(len(self._holders)), self._holders, self._speeds)
+        try:
+            return self._run(*tokens, slots=self._slots, owners=owners)
+        finally:
+            self.has_failed = self._layer.has_failed
+
+    def test(self) -> None:
+        self._layer.test(self._slots)
+
+    def can_spare(self, ranks: Collection[int]) -> bool:
+        staying = set(self.team.ranks).difference(ranks)
+        return not any(map(staying.isdisjoint, self._holders))
 
 
 class Rounds:
@@ -46,7 +85,10 @@ class Rounds:
         url: of this rank's server.
         observe: is called in each round, with the new coverage if that has changed.
         weights_version: identifies the contents of the weights.
+        reach: as for Restorer.
     """
+
+    pause = staticmethod(idle_pause)
 
     def __init__(
         self,
@@ -60,12 +102,14 @@ class Rounds:
         url: str,
         observe: Callable[[Coverage | None], None],
         weights_version: int = 0,
+        reach: Callable[[], None] = lambda: None,
     ) -> None:
         self._world, self._shares, self._experts, self._layers, self._url, self._observe = world, shares, experts, layers, url, observe
-        self._group, self._timeout = _world.subgroup(world, list(range(shares.ranks)), "rounds", timeout), timeout
+        self._team = Team(world, "rounds", timeout)
+        self._group, self._timeout = self._team.backend, timeout
         self._slots = shares.slots(experts)
-        self._buffer = _Buffer(self._group, num_experts=experts, on_failure="rerun", strict=True)
-        self._restorer = Restorer(weights, read, 2 * timeout.total_seconds())
+        self._buffer = _Buffer(self._group, num_experts=experts, on_failure="fail", strict=True)
+        self._restorer = Restorer(weights, functools.partial(_patiently, world, timeout, read), reach, 2 * timeout.total_seconds())
         self._repair = serry.ep.Repair(
             self._buffer,
             weights,
@@ -82,26 +126,31 @@ class Rounds:
         self._version = 0
         self._vote, self._votes = 0, [0, 0]  # this rank's, and the lowest and highest of the last round
         self._next = len(layers)  # the layer that the ranks run next; after the last one, the round is over
+        self._steps_back = 0  # those that this round may still make
         self._lowest = dist.AllreduceOptions()
         self._lowest.reduceOp = dist.ReduceOp(dist.ReduceOp.MIN)
 
     def run(self, index: int, x: torch.Tensor, weights: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
-        """Runs a layer on this rank's tokens. It waits while experts are missing."""
-        while True:
-            if self._next < index or index < self._next < len(self._layers):
-                self._step(*self._layers[self._next].no_tokens)
-            elif self._next == index:
-                if (out := self._step(x, weights, ids)) is not None:
-                    return out
+        """Runs a layer on this rank's tokens. It waits while experts are missing.
+
+        If it raises an error, such as that of a bad batch, this rank must end. The others go on.
+        """
+        batch = Batch(len(x))
+        while batch.outcome is None:
+            if self._next == index:
+                self._step(batch, (x, weights, ids))
+            elif self._next < len(self._layers):
+                self._step(wants_previous=index == self._next - 1 and self._steps_back > 0)
             elif not self._begin(index):
                 time.sleep(PAUSE)
+        return batch.take()
 
     def serve(self) -> bool:
         """Takes part in a round without tokens. It returns False if there was nothing to compute."""
         if self._next == len(self._layers) and not self._begin(len(self._layers)):
             return False
         while self._next < len(self._layers):
-            self._step(*self._layers[self._next].no_tokens)
+            self._step()
         return True
 
     def meet(self, vote: int) -> list[int] | None:
@@ -125,21 +174,22 @@ class Rounds:
         by_slot = dict(zip(self._repair.select(index), self._buffer.local_experts(), strict=True))
         return [by_slot.get(slot, -1) for slot in range(self._slots)]
 
-    def _step(self, x: torch.Tensor, weights: torch.Tensor, ids: torch.Tensor) -> torch.Tensor | None:
-        """Runs the next layer. It returns None, on all ranks, if the step has failed and the round is over."""
+    def _step(self, batch: Batch | None = None, tokens: Tokens | None = None, wants_previous: bool = False) -> None:
+        """Tries the next layer. The round goes on to the one after it, or back, or repeats it after a loss, or ends."""
         index, layer = self._next, self._layers[self._next]
-        counts = np.bincount(ids.numpy().ravel() + 1, minlength=1 + self._experts)[1:]  # without the id -1
-        self._group.allreduce([torch.from_numpy(counts)]).wait()
-        owners = _balance.choose(counts.tolist(), self._holders[index], self._speeds) if len(x) else None
+        own = [wants_previous, batch is not None and batch.is_suspect]
+        goes_back, alone = map(any, zip(*self._team.meet(own, tokens[2] if tokens else None).values(), strict=True))
+        if goes_back:
+            self._next, self._steps_back = index - 1, self._steps_back - 1
+            return
+        run, slots = functools.partial(layer.step, self._buffer, number=index), self._repair.select(index)
+        step = _Step(self._team, layer, run, tokens or layer.no_tokens, slots, self._holders[index], self._speeds)
         try:
-            out = layer.step(self._buffer, x, weights, ids, index, self._repair.select(index), owners)
+            self._next += step.run(batch, alone)
         except serry.ep.StepFailed as error:
-            if error.reason != serry.ep.Reason.UNCOVERED and error.rank in (None, self._buffer.rank):
-                raise  # the others go on without this rank
+            if error.reason != serry.ep.Reason.UNCOVERED:
+                raise
             self._next = len(self._layers)
-            return None
-        self._next += 1
-        return out
 
     def _begin(self, wanted: int) -> bool:
         """Begins a round, and returns whether it has any layers."""
@@ -147,13 +197,13 @@ class Rounds:
         status = self._repair.sync()
         changed, self._version = status.version != self._version, status.version
         self._observe(self._exchange() if changed else None)
-        self._restorer.answer(self._missing)
+        self._restorer.answer(self._missing, self._repair._planned)
         if not self._holders:
             return False
         least = torch.tensor([wanted, self._vote, -self._vote], dtype=torch.int64)
         self._group.allreduce([least], self._lowest).wait()
         self._next, lowest, highest = least.tolist()
-        self._votes = [lowest, -highest]
+        self._votes, self._steps_back = [lowest, -highest], len(self._layers)
         return self._next < len(self._layers)
 
     def _exchange(self) -> Coverage:
@@ -174,3 +224,9 @@ class Rounds:
         self._holders, self._missing, self._speeds = [] if missing else holders, missing, self._repair.speeds()
         lacking = sum(max(0, self._shares.replicas - len(found)) for layer in holders for found in layer)
         return Coverage(urls, len(missing), lacking, now, layers)
+
+
+def _patiently(world: Any, timeout: timedelta, read: Read, layer: int, experts: list[int]) -> Sequence[torch.Tensor]:
+    """Reads on the main thread, for which the other ranks wait."""
+    with loading(world, timeout):
+        return read(layer, experts)

@@ -18,6 +18,8 @@ class Rank:
     report: Report = field(default_factory=Report)
     heartbeats: dict[str, float | None] = field(default_factory=dict)
     """When its engine and its worker last showed signs of life."""
+    loaded: float = 0.0
+    """When it has last loaded an expert, or has heard of another host that has."""
     answered: float | None = None
     """When its API server last passed a health check."""
     ready: bool = False
@@ -28,15 +30,18 @@ def newest(ranks: Iterable[Rank]) -> Coverage | None:
     return max((r.report.coverage for r in ranks if r.report.coverage), key=lambda c: c.time, default=None)
 
 
-def hang(rank: Rank, coverage: Coverage | None, now: float, rank_timeout: float, start_timeout: float) -> str:
-    """Returns why a rank must be killed, or an empty string. A hanging process cannot exit by itself."""
+def hang(rank: Rank, coverage: Coverage | None, now: float, rank_timeout: float, start_timeout: float, loaded: float = 0.0) -> str:
+    """Returns why a rank must be killed, or an empty string. A hanging process cannot exit by itself.
+
+    loaded is the latest Rank.loaded of this host. A rank that waits for a load is not late while that progresses.
+    """
     own = rank.report.coverage
     # The delay lets a rank that has died, or can still exit, be reported as such. vLLM may take longer to exit after its worker's death.
     if own and coverage and own.time < coverage.time < now - 2 and rank.report.url not in coverage.urls:
         return "its worker was evicted (--rank-timeout) or has died (dmesg shows whether memory ran out)"
     if rank.answered is None:
-        late = now - rank.started > start_timeout
-        return f"it is still {rank.report.stage} after {start_timeout:g} s (--start-timeout)" if late else ""
+        late = now - max(rank.started, loaded) > start_timeout
+        return f"it is still {rank.report.stage} after {start_timeout:g} s without progress (--start-timeout)" if late else ""
     # A sound worker waits for a hanging one for up to rank_timeout.
     limits = {"API server": rank_timeout + 5, "engine": rank_timeout + 5, "worker": 2 * rank_timeout + 5}
     for process, last in (rank.heartbeats | {"API server": rank.answered}).items():

@@ -46,7 +46,7 @@ class Worker(pkgutil.resolve_name(_settings().worker)):  # type: ignore[misc]
         self._serry_member = member = Member(_settings())
         member.report(stage="loading weights")
         try:
-            with self._serry_checked_loading():
+            with self._serry_checked_loading(), mock.patch.object(_experts, "on_load", member.progress.note):
                 super().load_model(*args, **kwargs)
         except Refused as error:
             member.end(error)

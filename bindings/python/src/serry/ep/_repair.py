@@ -61,6 +61,7 @@ def _library() -> ctypes.CDLL:
         "sync": [POINTER(_Status)],
         "derive": [c_uint32, POINTER(_abi.Config), POINTER(c_uint64)],
         "slots": [c_uint32, POINTER(c_int32)],
+        "planned": [c_uint32, POINTER(c_int32)],
         "rewrite": [c_uint64, _Write, c_void_p],
         "speeds": [POINTER(c_uint32), c_uint32],
         "drain": [POINTER(c_uint32)],
@@ -130,7 +131,8 @@ class Repair:
         weights: for each layer, a tensor or a sequence of tensors in host memory, each contiguous and [slots, ...]. An expert has the
             same slot in all tensors of its layer.
         loaded: the experts that the first slots of every layer hold already. By default these are buffer.local_experts() at the start,
-            and none on a replacement, which fetches its experts from the other ranks.
+            and none on a replacement, which fetches its experts from the other ranks. With load, pass an empty list: the ranks
+            then load in the background, so that a slow one is not late.
         replicas: how many replicas of each expert to keep, as far as the slots allow.
         bytes_per_second: the most that this rank fetches.
         rebalance_every: after how many calls of :meth:`sync` the loads are examined. None: only when the ranks change.
@@ -257,6 +259,12 @@ class Repair:
         channel.layers, self._buffer._local = cached.derived, cached.local
         channel.derive = functools.partial(channel.make, _library().serry_elastic_derive, handle, layer)
         return list(cached.slots)
+
+    def _planned(self, layer: int) -> list[int]:
+        """Returns the experts of a layer that the plan in progress gives to this rank."""
+        flags = (c_int32 * self._experts)()
+        self._channel.call(_library().serry_elastic_planned, self._open(), layer, flags)
+        return [expert for expert, flag in enumerate(flags) if flag]
 
     def speeds(self) -> list[int]:
         """Returns the speed of each rank's experts in percent: 100 unless avoid_slow_ranks has found it slow.

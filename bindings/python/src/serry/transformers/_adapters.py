@@ -50,6 +50,10 @@ class Adapters:
         wrapper.unload_and_optionally_merge_module = unload_all
         self._wrappers.append(wrapper)
 
+    @property
+    def wrappers(self) -> Sequence[Any]:
+        return self._wrappers
+
     def parameters(self) -> list[torch.Tensor]:
         """Returns those that a forward pass would use now."""
         used = [(w, name) for w in self._wrappers if not w.merged for name in _in_effect(w)]

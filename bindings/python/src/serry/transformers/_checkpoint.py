@@ -33,16 +33,13 @@ class Checkpoint:
     def covers(self, experts: Sequence[int]) -> bool:
         return all(self.checksums[expert] for expert in experts)
 
-    def check_unchanged(self) -> None:
-        """Raises ValueError if this rank's experts have changed since the start. The lost ones most likely had too."""
+    def has_changed(self) -> bool:
+        """Reports whether this rank's experts have changed since the start. The lost ones most likely had too."""
         known = [expert for expert, checksum in enumerate(self.checksums) if checksum]
-        if any(checksum != self.checksums[expert] for expert, checksum in self._held(known)):
-            raise ValueError("the experts have changed since parallelize")
+        return any(checksum != self.checksums[expert] for expert, checksum in self._held(known))
 
     def read(self, experts: Sequence[int]) -> Rows:
         """Raises an error unless the files have those experts as they were at the start."""
-        if not experts:
-            return {}
         if (pretrained := self._pretrained()) is None:
             raise ValueError("this rank's model has not come from from_pretrained")
         found = [t for tensors in _loading.read_experts(pretrained, experts) for t in tensors]

@@ -3,24 +3,36 @@
 from __future__ import annotations
 
 import contextlib
+import logging
+import math
 import threading
 import time
 import weakref
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
 
 from .. import _control
-from ..ep import Buffer, _world
-from ..errors import Code, Evicted, Failure, RankLost
-from . import _default_group
-from ._model import UNFILLED, Model
+from ..ep import Buffer, StepFailed, _errors, _world
+from ..ep._blame import SHARED_REASONS, Batch
+from ..ep._team import idle_pause, loading
+from ..errors import Code, Evicted, Failure, RankLost, SourceLost
+from . import _default_group, _saving
+from ._blocks import Blocks
+from ._model import UNFILLED, Model, Tokens
 from ._repair import Options
-from ._rounds import Call, Kind, awaited_model, decide, is_due, out_of_phase
+from ._rounds import Call, Kind, Sweep, awaited_model, decide, is_due, out_of_phase
+from ._standby import Standby
 from ._state import State
 from ._team import Interrupted, Team
+
+T = TypeVar("T")
+
+_log = logging.getLogger("serry.transformers")
+
+_SAVE_WAIT = 1.0  # seconds for which a save inside a block waits for other ranks that may save too
 
 _coordinators: weakref.WeakKeyDictionary[Any, Coordinator] = weakref.WeakKeyDictionary()  # by default group
 
@@ -51,11 +63,20 @@ class Coordinator:
         self._forgiven = UNFILLED  # the epoch up to which the default group has acknowledged the losses
         self._step_order: dict[int, int] = {}  # each trained model's position in the program's loop
         self._position = 0  # that of the last next_step
-        self.serving: dict[int, int] = {}
-        """The thread of each model's open serving block."""
+        self._sweep = Sweep()
+        self._idle_rounds, self._busy_at = 0, 0.0  # the rounds in a row without work, and when they began
+        self._missed: Exception | None = None  # what all ranks would have raised while this one only served
+        self._departure = ""  # why this rank has left the world
+        self._unraised: BaseException | None = None  # with which the standby has ended
+        self._checked = UNFILLED  # the epoch for which the missing experts were last counted
+        self.standby, self.blocks = Standby(self._stand_by), Blocks(self)
 
     def add(self, state: State, options: Options) -> Model:
         """Spreads a model. A replacement only learns which experts it will hold."""
+        with loading(self._world, self._world.settings.timeout):  # the others may still be in from_pretrained
+            return self._add(state, options)
+
+    def _add(self, state: State, options: Options) -> Model:
         buffer = Buffer(self._world, num_experts=state.layers[0].experts, on_failure="fail", strict=True)
         if not self._count:
             self.team, self._on_probation = Team(self._world, buffer._joined), buffer._joined
@@ -83,28 +104,111 @@ class Coordinator:
 
     def fill(self) -> None:
         """Gives a replacement the weights of all its models, unless it has them."""
-        if any(model.epoch == UNFILLED for model in self._models.values()):
+        if self._is_unfilled():
             self.meet(Call(Kind.FILL))
 
+    def _is_unfilled(self) -> bool:
+        return any(model.epoch == UNFILLED for model in self._models.values())
+
+    def infer(self, model: Model, call: Call, tokens: Tokens) -> torch.Tensor:
+        """Runs a layer without gradients. The error of a bad batch is raised here, and only on its rank."""
+        batch = Batch(len(tokens[0]))
+        with self.standby.excluded():
+            self._or_leave(self._infer, model, call, tokens, batch)
+        if call.layer + 1 < len(model.state.layers):
+            self.standby.expect_call(1.0)
+        return batch.take()
+
+    def _infer(self, model: Model, call: Call, tokens: Tokens, batch: Batch) -> None:
+        ids = tokens[1] if tokens[1].is_cpu else None  # to read them from a GPU would take one more wait for its stream
+        while batch.outcome is None:
+            with self._lock:
+                calls = self._meet(call._replace(suspect=1) if batch.is_suspect else call, ids=ids)
+                model.infer(call, tokens, batch, _has_suspect(call, calls))
+
+    def finish(self, patience: float = math.inf, raises_missed: bool = True) -> bool:
+        """Serves the others until all have finished their blocks, or have been idle for so long. It reports which."""
+        with self.standby.excluded():
+            calls = self._or_leave(self._meet, Call(Kind.FINISH), patience=patience)
+        missed, self._missed = self._missed, None
+        is_over = isinstance(missed, SourceLost) and not any(model.missing() for model in self._models.values())
+        if missed and raises_missed and not is_over:
+            raise missed
+        return bool(calls)
+
+    def _stand_by(self) -> float | None:
+        try:
+            self._or_leave(self._meet, Call(Kind.IDLE))
+        except BaseException as error:
+            if not self.blocks.is_guest():  # the block has ended, and its thread reports what has happened
+                return None
+            _log.error("serry.transformers: rank %d no longer computes its experts: %r", self.team.rank, error)
+            self._unraised = error
+            return None
+        return idle_pause(self._idle_rounds)
+
+    def _or_leave(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+        """Leaves the world after any exception that the other ranks do not share, because they wait in a round or its step."""
+        try:
+            return function(*args, **kwargs)
+        except BaseException as error:
+            is_shared = isinstance(error, StepFailed) and error.reason in SHARED_REASONS
+            if not is_shared and not isinstance(error, dist.DistBackendError):
+                self.leave(error)
+            raise
+
+    def leave(self, error: BaseException) -> None:
+        """Tells the other ranks, if there are any, that this one no longer takes part."""
+        if len(self.team.ranks) > 1 and not self._departure:
+            self._departure = f"after {error!r}"
+            if not self.team.has_left:
+                self.team.leave()
+
+    def check_member(self) -> None:
+        """Raises an error if this rank no longer takes part."""
+        unraised, self._unraised = self._unraised, None
+        if unraised is not None:
+            self._departure = self._departure or f"after {unraised!r}"
+            raise unraised
+        if self._departure:
+            text = (
+                f"serry.transformers: rank {self.team.rank} has left the world {self._departure}, because the others "
+                "were waiting for it in generate or serving(). Start this rank again"
+            )
+            raise Evicted(text, Failure(Code.EVICTED, text, (self.team.rank,), self.team.epoch))
+
     @contextlib.contextmanager
-    def turn(self, own: Call, ids: torch.Tensor | None = None) -> Iterator[dict[int, Call]]:
+    def turn(self, own: Call) -> Iterator[dict[int, Call]]:
         """Is meet, and keeps other threads from starting a round during the block."""
-        with self._lock:
-            yield self.meet(own, ids=ids)
+        own = own._replace(in_block=own.kind in (Kind.MEAN, Kind.SAVE) and self.blocks.has(own.model))
+        try:
+            with self.standby.excluded(), self._lock:
+                yield self._meet(own)
+        except BaseException as error:
+            if own.in_block and _errors.is_interrupt(error):
+                self.leave(error)
+            raise
 
-    def meet(self, own: Call, admits: bool = True, ids: torch.Tensor | None = None) -> dict[int, Call]:
-        """Takes part in rounds until it is this call's turn. It returns the calls of the last round.
+    def meet(self, own: Call, admits: bool = True) -> dict[int, Call]:
+        """Takes part in rounds until it is this call's turn. It returns the calls of the last round."""
+        with self.standby.excluded():
+            return self._meet(own, admits)
 
-        ids are as for Team.meet.
+    def _meet(
+        self, own: Call, admits: bool = True, ids: torch.Tensor | None = None, patience: float = math.inf
+    ) -> dict[int, Call]:
+        """ids are as for Team.meet. An IDLE call ends after one round.
+
+        It returns no calls if the other ranks have been idle for as long as patience.
         """
         with self._lock:
-            if own.kind > Kind.START:
-                self.fill()
-            is_main = threading.current_thread() is threading.main_thread()
-            deadline = time.monotonic() + dist.constants.default_pg_timeout.total_seconds()
+            if own.kind != Kind.IDLE:
+                self.check_member()
+            if own.kind > Kind.START and self._is_unfilled():
+                self._meet(Call(Kind.FILL))
+            is_main, began = threading.current_thread() is threading.main_thread(), time.monotonic()
             while True:
-                own = own._replace(threaded=not is_main and time.monotonic() < deadline)
-                table = self.team.meet(self._complete(own, admits), ids)
+                table = self.team.meet(self._complete(own, admits, is_main, time.monotonic() - began), ids)
                 calls = {rank: Call(*numbers) for rank, numbers in table.items()}
                 if (awaited := awaited_model(calls.values())) is not None:
                     if awaited != own.model:
@@ -114,22 +218,37 @@ class Coordinator:
                     if self._round(own, calls):
                         self._on_probation &= own.kind != Kind.REDUCE
                         return calls
+                if own.kind == Kind.IDLE:
+                    return calls
+                if self._idle_rounds:
+                    if time.monotonic() - max(began, self._busy_at) > patience:
+                        return {}
+                    self._lock.wait(idle_pause(self._idle_rounds))
 
-    def _complete(self, own: Call, admits: bool) -> Call:
+    def _complete(self, own: Call, admits: bool, is_main: bool, waited: float) -> Call:
         models, is_default = list(self._models.values()), not self._own_world
+        infers = own.kind == Kind.INFER
         return own._replace(
             models=self._count,
             placed=min(model.epoch for model in models),
             trains=any(model.state.trains for model in models),
             sees_newcomer=admits and is_default and bool(self._world.waiting()),
             on_probation=self._on_probation,
-            forgives=is_default and _default_group.has_no_policy(self._world),
+            forgives=is_default and not self.blocks.is_guest() and _default_group.has_no_policy(self._world),
+            threaded=not is_main and waited < dist.constants.default_pg_timeout.total_seconds(),
+            behind=infers and self._sweep.is_behind(own, len(self._models[own.model].state.layers)),
+            impatient=own.in_block and waited > (_SAVE_WAIT if own.kind == Kind.SAVE else self.team.timeout.total_seconds()),
         )
 
     def _round(self, own: Call, calls: dict[int, Call]) -> bool:
         """Does what the ranks have decided, and reports whether it is this call's turn."""
         team, decision = self.team, decide(calls)
         first = decision.call
+        self._idle_rounds = self._idle_rounds + 1 if first.kind == Kind.IDLE else 0
+        if self._idle_rounds == 1:
+            self._busy_at = time.monotonic()
+        if self._checked != team.epoch:
+            self._show_missing()
         if len(decision.errors) == len(calls):
             if self._evict(out_of_phase(calls)):
                 return False
@@ -137,22 +256,45 @@ class Coordinator:
         if team.rank in decision.errors:
             with self._failing_alone():
                 raise RuntimeError(decision.errors[team.rank])
-        if decision.errors or decision.admits and self._admit():
+        if decision.errors or decision.admits and self._admit(calls):
+            self._idle_rounds = 0
             return False
         if decision.may_repair and any(call.placed != team.epoch for call in calls.values()):
             with self._failing_alone():
                 self._repair(own, first, max(call.models for call in calls.values()))
+            self._show_missing()
         if decision.may_forgive and self._forgiven != team.epoch:
             _default_group.forgive(self._world)
             self._forgiven = team.epoch
+        try:
+            self._take_part(own, first, calls)
+        except (SourceLost, StepFailed) as error:
+            if own.kind not in (Kind.IDLE, Kind.FINISH) or team.has_left:
+                raise
+            self._missed = error  # a rank that left its block now could not help when the experts are back
+        return first.key == own.key
+
+    def _take_part(self, own: Call, first: Call, calls: dict[int, Call]) -> None:
+        """Does this rank's share of the call that goes first, unless that is its own."""
+        helps = first.key != own.key
+        if first.kind == Kind.INFER:
+            self._sweep.advance(first)
         if first.kind in (Kind.INFER, Kind.NEXT_STEP):
             model = self._model(first.model)
             model.check_replicas()
-            if first.key != own.key:
-                model.serve(first)
-        elif first.kind == Kind.MEAN and own.key != first.key:
-            team.mean(0.0, 0.0)
-        return first.key == own.key
+            if helps:
+                model.serve(first, _has_suspect(first, calls))
+        elif first.kind == Kind.MEAN and helps:
+            self.team.mean(0.0, 0.0)
+        elif first.kind == Kind.SAVE and helps:
+            model = self._model(first.model)
+            model.check_replicas()
+            _saving.assist(self.team, model.state, model.repairer.placement, training=bool(first.layer))
+
+    def _show_missing(self) -> None:
+        filled = [model for model in self._models.values() if model.epoch != UNFILLED]
+        self._checked = self.team.epoch
+        self.team.show_missing(sum(len(model.missing()) * len(model.state.layers) for model in filled))
 
     def _evict(self, errors: dict[int, str]) -> bool:
         """Makes some ranks leave with their errors, unless an expert needs them. It reports whether they leave."""
@@ -176,10 +318,12 @@ class Coordinator:
                 "does not have. Parallelize all models before the first one is used"
             )
 
-    def _admit(self) -> bool:
+    def _admit(self, calls: dict[int, Call]) -> bool:
         for model in self._models.values():
             model.buffer.synchronize()
-        return bool(_control.boundary())
+        program_runs = calls[self.team.rank].kind == Kind.IDLE or self.blocks.is_guest()
+        with self.team.admitting_only_if_quiet() if program_runs else contextlib.nullcontext():
+            return bool(_control.boundary())
 
     def _repair(self, own: Call, first: Call, count: int) -> None:
         """Repairs the models that are due. It raises Interrupted or RankLost if a rank is lost meanwhile."""
@@ -205,3 +349,7 @@ class Coordinator:
             if self._on_probation:
                 self.team.leave()
             raise
+
+
+def _has_suspect(first: Call, calls: dict[int, Call]) -> bool:
+    return any(call.suspect and call.key == first.key for call in calls.values())

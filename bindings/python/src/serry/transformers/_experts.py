@@ -4,30 +4,25 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import logging
 import os
 import pathlib
-import threading
 import warnings
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
 import torch
-import torch.distributed as dist
 
 from .._tracing import skip_frames
-from ..ep import StepFailed, _checks
+from ..ep import _checks
 from ..errors import SourceLost
-from . import _adapters, _batches, _operator, _saving, _training
+from . import _adapters, _batches, _guards, _operator, _saving, _training
 from ._coordinator import coordinator
 from ._layer import layers_of
-from ._model import SHARED_REASONS, Tokens
+from ._model import UNFILLED, Tokens
 from ._repair import Options
 from ._rounds import Call, Kind
 from ._state import State
 from ._team import Interrupted
-
-_log = logging.getLogger("serry.transformers")
 
 
 def parallelize(model: Any, replicas: int = 2, *, bit_identical: bool = True) -> Experts:
@@ -46,7 +41,7 @@ def parallelize(model: Any, replicas: int = 2, *, bit_identical: bool = True) ->
 
 
 class Experts:
-    """What :func:`parallelize` returns. Use it, and the model, from one thread at a time."""
+    """What :func:`parallelize` returns. Inside :meth:`serving`, any threads may run the model. Otherwise use both from one at a time."""
 
     def __init__(self, model: Any, replicas: int = 2, *, bit_identical: bool = True) -> None:
         replicas, layers = _checks.number("serry.transformers: replicas", replicas, 1), layers_of(model)
@@ -71,8 +66,10 @@ class Experts:
             if part.save_pretrained is _saving.refuse:
                 del part.save_pretrained
             part.save_pretrained = functools.partial(self._save, part.save_pretrained, False)
-        for part in _saving.parts_with(model, "generate"):
-            part.generate = self.serving()(part.generate)
+        for name in "generate", "generate_batch":
+            for part in _saving.parts_with(model, name):
+                setattr(part, name, self.serving()(getattr(part, name)))
+        _guards.install(model, layers, self._coordinator.standby, self._refuse_in_block)
         if self._model.buffer._joined:
             self._fill_before_forward()
 
@@ -93,29 +90,29 @@ class Experts:
 
     @contextlib.contextmanager
     def serving(self) -> Iterator[None]:
-        """Lets each rank run the model without gradients as often as it likes. At the end, a rank computes its experts for the
-        others until all have finished. Each call of the model's generate is such a block, unless it is inside one."""
-        blocks, index = self._coordinator.serving, self._model.index
-        if index in blocks or threading.get_ident() in blocks.values():
+        """Lets each rank run the model without gradients as often as it likes, and wait for requests in between.
+
+        While the program is outside the model, a thread computes this rank's experts for the others. At the end of the block, the
+        rank does that until all have finished.
+        Each call of the model's generate or generate_batch is such a block, unless it is inside one.
+        """
+        with self._coordinator.blocks.open(self._model.index, self._state.device):
             yield
-            return
-        self._coordinator.fill()
-        blocks[index], serve = threading.get_ident(), True
-        try:
-            yield
-        except BaseException as error:
-            serve = _can_serve_after(error) and not self._team.has_left
-            if serve and len(self._team.ranks) > 1:
-                _log.exception(
-                    "serry.transformers: rank %d will raise this exception when the other ranks have finished "
-                    "generating, because they need its experts until then",
-                    self._team.rank,
-                )
-            raise
-        finally:
-            del blocks[index]
-            if serve:
-                self._coordinator.meet(Call(Kind.FINISH))
+
+    def ready(self) -> bool:
+        """Reports whether every expert has a live replica, for a readiness probe. Any thread may call it, and it never waits.
+
+        Inside :meth:`serving` the answer is current also without requests. If this rank has left the world, it raises the reason.
+        """
+        self._coordinator.check_member()
+        return self._model.epoch != UNFILLED and not self._model.missing()
+
+    def _refuse_in_block(self, what: str) -> None:
+        if self._coordinator.blocks.has(self._model.index) and self._team.size > 1:
+            raise RuntimeError(
+                f"serry.transformers: {what} cannot be called inside serving(), where the other ranks may use this "
+                "rank's experts at any time. Call it on all ranks between two blocks"
+            )
 
     def next_step(self, optimizer: torch.optim.Optimizer, *more: Any) -> int:
         """Begins a step of the training, or begins it again after :class:`serry.RankLost`. All ranks call it.
@@ -129,6 +126,7 @@ class Experts:
         Returns:
             The number of the step: how often :meth:`reduce_gradients` has returned, also before :meth:`resume` or this rank's start.
         """
+        self._refuse_in_block("next_step")
         if not isinstance(optimizer, torch.optim.Optimizer) or not all(
             hasattr(kept, "load_state_dict") for kept in more
         ):
@@ -210,6 +208,7 @@ class Experts:
         Returns:
             With max_norm, the norm before clipping.
         """
+        self._refuse_in_block("reduce_gradients")
         if max_norm is not None and not max_norm > 0:
             raise ValueError(f"serry.transformers: max_norm must be positive, but is {max_norm!r}")
         model, state = self._model, self._state
@@ -251,6 +250,7 @@ class Experts:
 
         On a replacement it does nothing, because that gets the present state from the others.
         """
+        self._refuse_in_block("resume")
         if not self._model.repairer.others_train:
             self._coordinator.fill()
             _saving.resume(self._state, pathlib.Path(folder).expanduser())
@@ -290,17 +290,15 @@ class Experts:
             ids.reshape(-1, call.top_k).long(),
             weights.reshape(-1, call.top_k).float(),
         )
-        if torch.is_grad_enabled():
+        if not torch.is_grad_enabled():
+            return self._coordinator.infer(model, call, tokens).view(x.shape)
+        trained = [t for t in (x, weights, *layer.module.parameters(), *layer.adapters.parameters()) if t.requires_grad]
+        if not self._coordinator.blocks.has(model.index) or self._team.size == 1:
             model.open_step()  # also if only later layers are trained
-            if any(
-                t.requires_grad for t in (x, weights, *layer.module.parameters(), *layer.adapters.parameters())
-            ):
+            if trained:
                 return self._differentiate(call._replace(kind=Kind.DIFFERENTIATE), tokens).view(x.shape)
-        while True:
-            # To read the ids from a GPU would take one more wait for its stream.
-            with self._coordinator.turn(call, tokens[1] if ids.is_cpu else None):
-                if (out := model.infer(call, tokens)) is not None:
-                    return out.view(x.shape)
+        out = self._coordinator.infer(model, call, tokens).view(x.shape)
+        return _guards.without_gradient(out, trained) if trained else out
 
     def _differentiate(self, call: Call, tokens: Tokens) -> torch.Tensor:
         with self._coordinator.turn(call):
@@ -332,10 +330,3 @@ class Experts:
 
         skip_frames(fill)  # the compiler then sees it only inside a function that it traces
         hooks = [part.register_forward_pre_hook(fill) for part in self._state.model.modules()]
-
-
-def _can_serve_after(error: BaseException) -> bool:
-    """Reports whether an exception concerns only this rank's own work, and is no request to exit."""
-    if isinstance(error, StepFailed):
-        return error.reason not in SHARED_REASONS
-    return isinstance(error, Exception) and not isinstance(error, dist.DistBackendError)

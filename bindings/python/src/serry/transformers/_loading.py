@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import copy
 import functools
 from collections.abc import Callable, Iterator, Sequence
@@ -12,7 +13,8 @@ import torch
 import torch.distributed as dist
 from _serry_plugin import variables
 
-from ..ep import _checks
+from .. import _backend, _native
+from ..ep import _checks, _team
 from . import _placement, _saving
 from ._inventory import named_experts
 from ._layer import layers_of, replace_data
@@ -44,7 +46,8 @@ def own_experts(replicas: int = 2) -> Iterator[None]:
             part.save_pretrained = _saving.refuse
         return plain(model=model, state_dict=others | experts, load_config=load_config, **options)
 
-    with _converting_with(load):
+    world = _backend._default(_native.load())
+    with _converting_with(load), _team.loading(world, world.settings.timeout) if world else contextlib.nullcontext():
         yield
 
 
@@ -63,23 +66,39 @@ def read_experts(pretrained: Any, experts: Sequence[int]) -> list[list[torch.Ten
         found.extend([t.detach() for t in layer.tensors()] for layer in layers_of(model))
         raise _Read
 
-    config, dtype = copy.deepcopy(pretrained.config), layers_of(pretrained)[0].tensors()[0].dtype
+    # from_pretrained makes its dtype the default of all threads for a while, so it gets the program's unless that would round.
+    config, own = copy.deepcopy(pretrained.config), layers_of(pretrained)[0].tensors()[0].dtype
+    dtype = torch.promote_types(own, torch.get_default_dtype())
     with _converting_with(load), contextlib.suppress(_Read):
         type(pretrained).from_pretrained(pretrained.name_or_path, config=config, dtype=dtype, local_files_only=True)
     return found
 
 
+_conversion: contextvars.ContextVar[Callable[..., Any] | None] = contextvars.ContextVar("conversion", default=None)
+
+
 @contextlib.contextmanager
 def _converting_with(load: Callable[..., Any]) -> Iterator[None]:
-    """Replaces the function with which from_pretrained puts a checkpoint into a model. load also gets that function."""
-    from transformers import modeling_utils
-
-    plain = modeling_utils.convert_and_load_state_dict_in_model
-    modeling_utils.convert_and_load_state_dict_in_model = functools.partial(load, plain)
+    """Replaces the function with which from_pretrained puts a checkpoint into a model, on this thread. load also gets that function."""
+    _intercept_conversion()
+    token = _conversion.set(load)
     try:
         yield
     finally:
-        modeling_utils.convert_and_load_state_dict_in_model = plain
+        _conversion.reset(token)
+
+
+@functools.cache
+def _intercept_conversion() -> None:
+    from transformers import modeling_utils
+
+    plain = modeling_utils.convert_and_load_state_dict_in_model
+
+    def convert(*args: Any, **kwargs: Any) -> Any:
+        load = _conversion.get()
+        return load(plain, *args, **kwargs) if load else plain(*args, **kwargs)
+
+    modeling_utils.convert_and_load_state_dict_in_model = convert
 
 
 def _refuse(*_: Any, **__: Any) -> NoReturn:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 
 Holdings = Mapping[int, Sequence[int]]
 """The experts of each active rank, ascending."""
@@ -57,6 +57,14 @@ def copies(have: Holdings, want: Holdings) -> dict[tuple[int, int], list[int]]:
                 sent[source] += 1
                 planned.setdefault((source, destination), []).append(expert)
     return planned
+
+
+def readers(hosts: Mapping[int, Hashable], failed: Collection[int], stuck: Collection[int]) -> list[int]:
+    """Returns the ranks that read lost experts. Storage that fails or hangs for one rank probably does for its whole host."""
+    suspects = {hosts[rank] for rank in (*failed, *stuck)}
+    distrust = {rank: (rank in stuck, host in suspects) for rank, host in hosts.items() if rank not in failed}
+    least = min(distrust.values(), default=None)
+    return sorted(rank for rank in distrust if distrust[rank] == least)
 
 
 def holders_of(experts: int, placement: Holdings) -> list[list[int]]:

@@ -19,6 +19,7 @@ from . import _exact, _filling, _placement
 from ._checkpoint import Checkpoint, Rows
 from ._layer import replace_data, stack
 from ._placement import Holdings
+from ._rereading import Reader
 from ._state import State, fingerprint
 from ._team import Team
 
@@ -59,6 +60,7 @@ class Repairer:
         self._weights: int | None = None
         homes = _placement.place(state.layers[0].experts, team.size, options.replicas, dict.fromkeys(range(team.size), 0))
         self._checkpoint = Checkpoint(state, [] if replacement else homes[team.rank])
+        self._reader = Reader(team, self._checkpoint)
         self.placement: Holdings = {}
         self.missing: list[int] = []
         """The experts for which the last repair found no holder, and which it could not read again. It has then changed nothing."""
@@ -103,9 +105,10 @@ class Repairer:
         if early:
             want = {**want, **self._place({rank: reports[rank] for rank in reports if rank not in early})}
         with self._writing():
-            if (reread := self._read_missing(reports, want[team.rank])) is None:
+            if (found := self._read_missing(reports)) is None:
                 return
-            have = {rank: [*have[rank], *set(self.missing).intersection(want[rank])] for rank in have}
+            read, reread = found
+            have = {rank: [*have[rank], *read.get(rank, ())] for rank in have}
             self.missing = []
             if source is not None and newcomers:
                 _filling.fill(team, state, self._options._asdict(), source, newcomers)
@@ -113,21 +116,20 @@ class Repairer:
         self.placement, self.provisional = want, team.rank in early
         self._current, self._loaded = not self.provisional, set()
 
-    def _read_missing(self, reports: dict[int, _Report], mine: Sequence[int]) -> Rows | None:
-        """Reads this rank's part of the missing experts from the model's files. It returns None unless all ranks can."""
+    def _read_missing(self, reports: dict[int, _Report]) -> tuple[Holdings, Rows] | None:
+        """Reads the missing experts from the model's files, as Reader.read does."""
         if not self.missing:
-            return {}
+            return {}, {}
         changed = [report.trains or report.loads for report in reports.values() if report.current]
         if not changed or any(changed) or not self._checkpoint.covers(self.missing):
             return None
-        rows = None
-        try:
-            if self._current:
-                self._checkpoint.check_unchanged()
-            rows = self._checkpoint.read([expert for expert in mine if expert in self.missing])
-        except Exception as error:
-            _log.warning("serry.transformers: rank %d cannot read the lost experts again: %s", self._team.rank, error)
-        return rows if self._team.agrees(rows is None) else None
+        has_changed = self._current and self._checkpoint.has_changed()
+        if has_changed:
+            text = "serry.transformers: rank %d cannot read the lost experts again: the experts have changed since parallelize"
+            _log.warning(text, self._team.rank)
+        if [1] in self._team.gather([has_changed]):
+            return None
+        return self._reader.read(self.missing, {rank: report.host for rank, report in reports.items()})
 
     @contextlib.contextmanager
     def _writing(self) -> Iterator[None]:
@@ -157,14 +159,15 @@ class Repairer:
         tensors = [
             t for weights in state.inventory.experts().values() for t in (weights, *state.moments(weights))
         ]
-        fetched = [
-            team.copy(t, held, plan) if plan else dict(zip(held, t.detach(), strict=False)) for t in tensors
-        ]
+        fetched = [dict(zip(held, t.detach(), strict=False)) | reread.get(t, {}) for t in tensors]
+        if plan:
+            fetched = [team.copy(t, rows, plan) for t, rows in zip(tensors, fetched, strict=True)]
         changes = list(held) != mine or bool(reread) or any(destination == team.rank for _, destination in plan)
         changes |= self._options.bit_identical and any(map(_is_misaligned, tensors))
         while changes and tensors:  # one at a time, so that only one tensor exists twice
             tensor = tensors.pop()
-            replace_data(tensor, stack(fetched.pop() | reread.pop(tensor, {}), mine, tensor))
+            replace_data(tensor, stack(fetched.pop(), mine, tensor))
+            reread.pop(tensor, None)
         self._hold(mine)
 
     def _hold(self, experts: Sequence[int]) -> None:

@@ -11,18 +11,19 @@ from typing import NamedTuple
 
 
 class Kind(enum.IntEnum):
-    """What a rank is waiting to do. The lowest goes first. All ranks must make the calls after MEAN alike."""
+    """What a rank is waiting to do. The lowest goes first. Outside serving blocks, all ranks must make the calls after MEAN alike."""
 
     JOIN = 0  # parallelize, on a replacement
     FILL = 1  # a replacement is ready for its weights
     START = 2  # parallelize, on all ranks
     INFER = 3
-    FINISH = 4
-    MEAN = 5
-    DIFFERENTIATE = 6
-    REDUCE = 7
-    NEXT_STEP = 8
-    SAVE = 9
+    IDLE = 4  # the program is inside a serving block, but outside the model
+    FINISH = 5
+    MEAN = 6
+    DIFFERENTIATE = 7
+    REDUCE = 8
+    NEXT_STEP = 9
+    SAVE = 10
 
 
 _WORDS = {
@@ -46,6 +47,10 @@ class Call(NamedTuple):
     top_k: int = 0
     dtype: int = 0
     autocast: int = 0
+    suspect: int = 0
+    """Its batch must run alone."""
+    in_block: int = 0
+    """It is a MEAN or a SAVE inside a serving block, so the others help with it."""
 
     # The coordinator adds the rest.
     models: int = 0
@@ -61,6 +66,10 @@ class Call(NamedTuple):
     """The program has chosen no policy for its default group."""
     threaded: int = 0
     """The call comes from a further thread, so the ranks may reach their models in any order."""
+    behind: int = 0
+    """See Sweep."""
+    impatient: int = 0
+    """A call in a block has waited long enough for the other ranks to make it too."""
 
     @property
     def key(self) -> tuple[int, ...]:
@@ -86,19 +95,57 @@ class Decision(NamedTuple):
     """All ranks are at the same place of their programs, so they can use the default group."""
 
 
+class Sweep:
+    """Orders the layers that the ranks ask for, so that none starves. The lowest goes first, unless it is behind.
+
+    A sweep goes through all models, layers and adapters in ascending order. A call that it has passed is behind, and
+    waits for the next. But a sweep may go back a little, for as many steps as the model has layers. A rank can then
+    send a layer in chunks, or catch up with the others.
+    """
+
+    def __init__(self) -> None:
+        self._furthest, self._steps_back = Call(Kind.JOIN), 0
+
+    def is_behind(self, call: Call, layers: int) -> bool:
+        if call.key > self._furthest.key:
+            return False
+        is_near = call.model == self._furthest.model and self._furthest.layer - call.layer <= layers // 4
+        return not is_near or self._steps_back >= layers
+
+    def advance(self, first: Call) -> None:
+        if first.behind:
+            self._furthest, self._steps_back = first, 0
+        elif first.key > self._furthest.key:
+            self._furthest = first
+        else:
+            self._steps_back += 1
+
+
 def decide(calls: Mapping[int, Call]) -> Decision:
     """Returns what follows from the calls of the active ranks."""
-    first, everyone = min(calls.values()), calls.values()
-    infers = first.kind == Kind.INFER and not any(call.kind == Kind.DIFFERENTIATE for call in everyone)
-    between_steps = first.kind == Kind.NEXT_STEP or infers and not any(call.trains for call in everyone)
-    outside_step = first.kind > Kind.START and first.kind not in (Kind.DIFFERENTIATE, Kind.REDUCE)
+    first, everyone = _first(calls.values()), calls.values()
+    in_block = Kind.INFER <= first.kind <= Kind.FINISH
+    serves = in_block and not any(call.kind == Kind.DIFFERENTIATE for call in everyone)
+    between_steps = first.kind == Kind.NEXT_STEP or serves and not any(call.trains for call in everyone)
+    outside_step = first.kind > Kind.START and first.kind not in (Kind.IDLE, Kind.DIFFERENTIATE, Kind.REDUCE)
     return Decision(
         first,
-        errors=_mismatches(calls) if first.kind > Kind.MEAN else {},
+        errors=_mismatches(calls) if first.kind > Kind.MEAN and not first.in_block else {},
         admits=between_steps and any(call.sees_newcomer for call in everyone),
-        may_repair=first.kind <= Kind.START or first.kind == Kind.NEXT_STEP or infers,
+        may_repair=first.kind <= Kind.START or first.kind == Kind.NEXT_STEP or serves,
         may_forgive=outside_step and all(call.key == first.key and call.forgives for call in everyone),
     )
+
+
+def _first(calls: Collection[Call]) -> Call:
+    lowest = min(calls)
+    if lowest.kind < Kind.INFER:
+        return lowest
+    if inner := [call for call in calls if call.in_block and (call.impatient or lowest.kind >= Kind.FINISH)]:
+        return min(inner)
+    if lowest.behind:
+        return min((call for call in calls if call.kind == Kind.INFER and not call.behind), default=lowest)
+    return lowest
 
 
 def awaited_model(calls: Collection[Call]) -> int | None:
@@ -167,6 +214,7 @@ def is_due(first: Call, model: int, statuses: Collection[int]) -> bool:
         return anywhere(Status.UNFILLED)
     if first.kind == Kind.NEXT_STEP:
         return anywhere(Status.STALE) and (model == first.model or not anywhere(Status.HAS_OPTIMIZER))
-    if first.kind == Kind.INFER:
-        return anywhere(Status.STALE) and model == first.model and not anywhere(Status.TRAINS)
+    if Kind.INFER <= first.kind <= Kind.FINISH:
+        is_needed = first.kind != Kind.INFER or model == first.model
+        return anywhere(Status.STALE) and is_needed and not anywhere(Status.TRAINS)
     return model == first.model

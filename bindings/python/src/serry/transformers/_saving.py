@@ -21,11 +21,23 @@ TRAINING = "serry_training.pt"
 _FORMAT = 1
 
 
-def choose_writer(team: Team, is_main: bool) -> int | None:
-    """Returns the lowest rank with is_main_process. If that may have been lost, another one takes its place."""
-    table = team.gather([is_main])
-    substitute = team.ranks[0] if len(team.ranks) < team.size else None
-    return next((rank for rank in team.ranks if table[rank][0]), substitute)
+class _NotSaved(OSError):
+    """The writer has failed."""
+
+
+def choose_writer(team: Team, is_main: bool, calls: bool = True) -> int | None:
+    """Returns the lowest rank with is_main_process. If that may have been lost, another caller takes its place."""
+    table = team.gather([is_main, calls])
+    callers = [rank for rank in team.ranks if table[rank][1]]
+    substitute = callers[0] if len(team.ranks) < team.size else None
+    return next((rank for rank in callers if table[rank][0]), substitute)
+
+
+def assist(team: Team, state: State, placement: _placement.Holdings, training: bool) -> None:
+    """Gives this rank's experts to ranks that save inside a serving block. Their errors are their own."""
+    if (writer := choose_writer(team, False, calls=False)) is not None:
+        with contextlib.suppress(_NotSaved):
+            save(team, state, placement, writer, Path(), str, training)
 
 
 @torch.no_grad()  # type: ignore[untyped-decorator]
@@ -43,7 +55,7 @@ def save(
     plan = _placement.copies({rank: placement[rank] for rank in team.ranks}, {writer: range(count)})
 
     def whole(tensor: torch.Tensor) -> torch.Tensor | None:
-        rows = team.copy(tensor, held, plan)
+        rows = team.copy(tensor, dict(zip(held, tensor.detach(), strict=False)), plan)
         return stack(rows, range(count), tensor).cpu() if team.rank == writer else None
 
     weights = {t: whole(t) for t in state.inventory.experts().values()}
@@ -58,7 +70,7 @@ def save(
         team.gather([True])
         raise
     if team.gather([False])[writer][0]:
-        raise OSError(f"serry.transformers: rank {writer} could not save the model in {folder}; see its error")
+        raise _NotSaved(f"serry.transformers: rank {writer} could not save the model in {folder}; see its error")
 
 
 def _progress(team: Team, state: State, whole: Callable[[torch.Tensor], Any]) -> dict[str, Any]:

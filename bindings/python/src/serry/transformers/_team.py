@@ -5,67 +5,27 @@ from __future__ import annotations
 import io
 import itertools
 from collections.abc import Mapping, Sequence
-from datetime import timedelta
 from typing import Any
 
-import numpy
 import torch
 import torch.distributed as dist
 
-from ..ep import _gradients, _world
+from ..ep import _gradients, _team
 from ..errors import ranks_of
 from . import _serial
 
 _numbers = itertools.count()
-
-# All exchanges of a round must have one size, whatever the models. In a larger model, experts share their counters.
-_COUNTERS = 512
 
 
 class Interrupted(Exception):
     """A rank was lost during a series of exchanges. All survivors get this from the same one."""
 
 
-class Team:
-    """A group of all ranks that continues after a loss, whatever the program has chosen for its own groups."""
+class Team(_team.Team):
+    """Each meet begins a series of exchanges between its ranks."""
 
     def __init__(self, world: Any, exists: bool) -> None:
-        self.rank, self.size = int(world.rank()), int(world.ranks)
-        self.backend = _world.subgroup(world, list(range(self.size)), f"serry.transformers {next(_numbers)}", exists=exists)
-        self.epoch, self.ranks = 0, tuple(range(self.size))
-        """As the newest exchange has shown them, so they are equal on all survivors."""
-        self._world, self.has_left = world, False
-        self._counters = numpy.zeros(_COUNTERS, numpy.int64)
-
-    def leave(self) -> None:
-        """Takes this rank out of the world after an error, so that the others go on at once."""
-        self.has_left = True
-        try:
-            self._world.leave(timedelta(0))
-        except RuntimeError:  # a step is in flight, or the membership has ended
-            self._world.abort()
-
-    def meet(self, numbers: Sequence[int], ids: torch.Tensor | None = None) -> dict[int, list[int]]:
-        """Returns the numbers of each active rank, and begins a series of exchanges between those ranks.
-
-        ids are the experts that this rank is about to use, on the CPU. The same exchange counts them for :meth:`rows`.
-        """
-        width = len(numbers)
-        sums = numpy.zeros(_COUNTERS + self.size * width, numpy.int64)  # torch takes several times as long for all this
-        table = sums[_COUNTERS:].reshape(self.size, width)
-        table[self.rank] = numbers
-        if ids is not None:
-            sums[:_COUNTERS] = numpy.bincount(ids.numpy().ravel() % _COUNTERS, minlength=_COUNTERS)
-        work = self.backend.allreduce([torch.from_numpy(sums)], dist.AllreduceOptions())
-        work.wait()
-        self.epoch, self.ranks, self._counters = work.epoch, ranks_of(work.active), sums[:_COUNTERS]
-        found = table.tolist()
-        return {rank: found[rank] for rank in self.ranks}
-
-    def rows(self, experts: int) -> list[int]:
-        """Returns about how many rows the ranks had for each expert at the last :meth:`meet`."""
-        counters: list[int] = self._counters[:experts].tolist()
-        return counters if experts <= _COUNTERS else [counters[e % _COUNTERS] for e in range(experts)]
+        super().__init__(world, f"serry.transformers {next(_numbers)}", exists=exists)
 
     def check(self, work: Any) -> None:
         """Waits for an exchange of the series."""
@@ -91,9 +51,11 @@ class Team:
         self.backend.allreduce([sums], dist.AllreduceOptions()).wait()
         return float(sums[0] / sums[1])
 
-    def copy(self, tensor: torch.Tensor, held: Sequence[int], plan: Mapping[tuple[int, int], list[int]]) -> dict[int, torch.Tensor]:
-        """Sends rows of a tensor as planned. It returns this rank's own rows and those that it has received, by expert."""
-        rows = dict(zip(held, tensor.detach(), strict=False))
+    def copy(
+        self, tensor: torch.Tensor, rows: Mapping[int, torch.Tensor], plan: Mapping[tuple[int, int], list[int]]
+    ) -> dict[int, torch.Tensor]:
+        """Sends rows like those of a tensor as planned. It returns this rank's own and those that it has received, by expert."""
+        rows = dict(rows)
         sent = [[rows[expert] for expert in plan.get((self.rank, other), ())] for other in range(self.size)]
         expected = [plan.get((other, self.rank), []) for other in range(self.size)]
         received, work = _gradients.exchange(self.backend, sent, [len(some) for some in expected], tensor.new_empty(tensor.shape[1:]))
