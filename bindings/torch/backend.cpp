@@ -3,6 +3,7 @@
 
 #include "parting.hpp"
 #include "store.hpp"
+#include "store_watch.hpp"
 
 #include <ATen/ops/from_blob.h>
 
@@ -310,7 +311,10 @@ void Backend::shutdown() {
   } else if (is_subgroup()) {
     world_->part(g, settings_.name, std::chrono::seconds(2));
   }
-  if (--world_->groups == 0) world_->end(0);
+  if (--world_->groups == 0) {
+    world_->end(0);
+    if (settings_.store_port) await_store_end(settings_.store_port);
+  }
   raised();
 }
 

@@ -80,6 +80,7 @@ struct Settings {
   std::string peers;
   std::string via;
   std::string keep;
+  int store_port = 0; // of a store that rank 0 serves, on the other ranks: see await_store_end
   uint64_t engine = 0;
   uintptr_t load_experts = 0;  // the address of a serry_config.load_experts
 };

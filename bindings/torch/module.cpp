@@ -267,6 +267,7 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
       .def_readwrite("peers", &Settings::peers)
       .def_readwrite("via", &Settings::via)
       .def_readwrite("keep", &Settings::keep)
+      .def_readwrite("store_port", &Settings::store_port)
       .def_readwrite("load_experts", &Settings::load_experts)
       .def_readwrite("engine", &Settings::engine);
   py::class_<Backend, c10d::Backend, c10::intrusive_ptr<Backend>>(m, "Backend" SERRY_DESTROY_WITHOUT_GIL)

@@ -93,20 +93,24 @@ def main() -> None:
     buffer = serry.ep.Buffer(num_experts=EXPERTS, replicas=2, on_failure="rerun", strict=True)
     slots = min(EXPERTS, math.ceil(2 * EXPERTS / max(size - 2, 1)) + 1)  # room for two replicas after two losses, and one to move
     layers = [(torch.empty(slots, INNER, HIDDEN), torch.empty(slots, HIDDEN, INNER)) for _ in range(LAYERS)]
-    if not joined.replacement:
-        for layer, (up, down) in enumerate(layers):
-            for slot, expert in enumerate(buffer.local_experts()):
-                up[slot], down[slot] = checkpoint(layer, expert)
-    repair = serry.ep.Repair(buffer, layers, avoid_slow_ranks=True)
 
-    first, before = int(joined.attached or 0), ""
-    for step in range(first, steps):
+    def load(layer: int, expert: int, slot: int) -> None:
+        up, down = layers[layer]
+        up[slot], down[slot] = checkpoint(layer, expert)
+
+    repair = serry.ep.Repair(buffer, layers, loaded=[], load=load, avoid_slow_ranks=True)
+
+    step, before = int(joined.attached or 0), ""
+    while step < steps:
         serry.boundary(str(step).encode)  # replacements enter here
         status = repair.sync()
         if stopping.is_set() and drained(repair):
             serry.leave()
             print(f"rank {rank} (pid {os.getpid()}), step {step}: drained", flush=True)
             break
+        if status.missing:  # the ranks are loading, at the start or after a loss
+            time.sleep(0.01)
+            continue
         active, x = buffer.active_ranks(), torch.randn(5 + rank + step % 30, HIDDEN)
         for layer, (up, down) in enumerate(layers):
             weights, ids = x[:, :EXPERTS].softmax(1).topk(TOP_K)
@@ -114,8 +118,6 @@ def main() -> None:
             try:
                 out, _ = buffer.run(x, ids, weights, experts, layer=layer)
             except serry.ep.StepFailed as error:  # all ranks get it, and the next step works
-                if error.reason == serry.ep.Reason.UNCOVERED:  # no rank has that expert's weights any more
-                    raise
                 warnings.warn(str(error), stacklevel=1)
                 break
             if out.isnan().any():
@@ -128,7 +130,7 @@ def main() -> None:
         state = "copying experts" if status.busy else "can lose a rank" if status.survives_rank else "cannot lose a rank"
         if (now := f"{len(active)} ranks, {state}, {len(buffer.local_experts())} experts here") != before or step % 500 == 0:
             print(f"rank {rank} (pid {os.getpid()}), step {step}: {now}; all outputs are bit-identical\n", end="", flush=True)
-        before = now
+        step, before = step + 1, now
         time.sleep(0.01)
     buffer.destroy()
     dist.destroy_process_group()

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 import ranks
+from loopback import free_port
 
 pytestmark = pytest.mark.serry
 
@@ -290,3 +291,22 @@ def test_an_uncaught_exception_is_a_death(tmp_path):
     [(code, why)] = ranks.run(beside_a_crash, 1, str(tmp_path / "store"), group=False, timeout=120)
     assert code == 1 and "left" not in why, why
     assert "rank 1 died" in why or "uncaught MemoryError" in why, why  # the kernel's notice may come before the rank's reason
+
+
+def destroys_before_the_store(rank, port):
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
+    dist.init_process_group("serry")
+    dist.all_reduce(torch.ones(1))
+    store = dist.distributed_c10d._get_default_store()
+    if rank:
+        del store
+    began = time.monotonic()
+    dist.destroy_process_group()
+    if rank:
+        return time.monotonic() - began
+    time.sleep(1)  # the store lives, so the others must have waited for it
+
+
+@pytest.mark.serry
+def test_destroy_waits_for_the_store_of_rank_0():
+    assert min(ranks.run(destroys_before_the_store, 3, free_port(), group=False)[1:]) >= 0.25

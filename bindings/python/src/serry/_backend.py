@@ -99,6 +99,8 @@ def create(about: Any, options: Any = None, *, host: str | None = None, engine: 
         place = _rendezvous.locate(about.store, about.group_id, about.group_rank, about.group_size, rejoin=options.rejoin, host=host)
         s.capacity, s.name, s.rejoin = options.capacity, place.name, place.rejoin
         s.peers, s.via, s.keep = place.peers, place.via, place.keep
+        if about.group_rank and not dist.is_initialized():
+            s.store_port = _rendezvous.port_of_rank_0(about.store)
         s.load_experts = _loader.address_of(options.load_experts)
         with _loader.reraising():
             backend = native.Backend.join(place.store, about.group_rank, about.group_size, s)

@@ -83,6 +83,13 @@ def route(store: dist.Store, host: str | None) -> str:
     return _address(base.host, base.port) if isinstance(base, dist.TCPStore) else ""
 
 
+def port_of_rank_0(store: dist.Store) -> int:
+    """Returns the port of a store that rank 0 probably serves, or 0."""
+    base = _base(store)
+    has_other_server = variables.is_on("TORCHELASTIC_USE_AGENT_STORE") or _getenv("SERRY_RENDEZVOUS")
+    return int(base.port) if isinstance(base, dist.TCPStore) and not has_other_server else 0
+
+
 def _keep(store: dist.Store, token: str) -> str:
     """Returns serry_config.keep, where this rank registers again after the store has been restarted.
 
