@@ -106,6 +106,7 @@ func (h worldHost) Install(in fault.Install) {
 		w.gate.install(in.At, e.Joined)
 	}
 	w.proc.obs.showView(w.proc.id(), &in)
+	w.proc.ring()
 	w.countEvictions(&in)
 	w.proc.log.Info("new view", "epoch", in.View.Epoch, "lost", e.Lost, "joined", e.Joined, "why", in.Why)
 	w.proc.obs.events.put(e)

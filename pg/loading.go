@@ -41,19 +41,19 @@ func (p epPort) Loading(timeout time.Duration) (done func()) {
 			case <-ticker.C:
 			}
 			if watch.Progresses(w.proc.ground.Now(), experts.LoadedBytes()) {
-				w.proc.agent.Do(w.sendLoadNotice)
+				w.proc.loads.hear(w.proc.ground.Now())
+				w.proc.agent.Do(func() { w.notifyAll(wire.KindLoading) })
 			}
 		}
 	}()
 	return func() { close(ended) }
 }
 
-// sendLoadNotice runs on the event loop.
-func (w *World) sendLoadNotice() {
-	w.proc.loads.hear(w.proc.ground.Now())
+// notifyAll sends an empty frame to all other members, unless their links are full. It runs on the event loop.
+func (w *World) notifyAll(kind wire.Kind) {
 	for _, peer := range w.peers.all() {
 		var f device.Frame
-		f.Kind, f.Group = wire.KindLoading, worldID
-		_ = peer.Send(&f) // the next notice makes up for a lost one
+		f.Kind, f.Group = kind, worldID
+		_ = peer.Send(&f)
 	}
 }

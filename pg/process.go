@@ -34,6 +34,7 @@ type process struct {
 	interrupted interruptions
 	lanes       laneTable
 	loads       loadNotices
+	bell        chan struct{} // see bell.go
 	obs         observers
 	reported    atomic.Bool  // the launcher knows of this membership, and not yet of its end
 	localRanks  atomic.Int32 // the number of members on this host

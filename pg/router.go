@@ -79,6 +79,8 @@ func (g *Group) onFrame(rank int, f *device.Frame) {
 		g.quitting.onQuit(g.worldRanks[rank], f.Version)
 	case f.Kind == wire.KindReport:
 		g.w.takeReport(g.worldRanks[rank], f.Payload)
+	case f.Kind == wire.KindBell:
+		g.proc.ring()
 	case f.Kind == wire.KindLoading:
 		g.proc.loads.hear(g.proc.ground.Now())
 	case g.quitting.departed.Load() || g.quitting.absent.Has(g.worldRanks[rank]): // fenced, like the frames of a rank that the world has lost

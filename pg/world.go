@@ -49,7 +49,7 @@ type World struct {
 // newWorld connects the parts of a World that is not a member yet. The caller sets the ground and the agent.
 func newWorld(cfg Config, eventCapacity int) *World {
 	w := &World{groups: newGroupDirectory()}
-	w.proc = process{cfg: cfg, rank: cfg.Rank, log: cfg.Log, onEnd: w.announceEnd}
+	w.proc = process{cfg: cfg, rank: cfg.Rank, log: cfg.Log, onEnd: w.announceEnd, bell: make(chan struct{}, 1)}
 	w.proc.obs.events.ch = make(chan Event, eventCapacity)
 	w.proc.life.init()
 	w.proc.lanes.proc = &w.proc

@@ -73,6 +73,8 @@ enum serry_serving_verb {
   SERRY_SERVING_END_LOAD, /* takes that token, or 0 */
   SERRY_SERVING_COUNT_OUTAGE, /* adds to the number of missing experts that the process shows */
   SERRY_SERVING_ADMIT_IF_QUIET, /* with 1, a boundary admits nobody while the process has operations in flight */
+  SERRY_SERVING_RING, /* ends the present or next sleep of all ranks */
+  SERRY_SERVING_SLEEP, /* for at most so many nanoseconds; a change of the members ends it too */
 };
 SERRY_API int serry_serving(serry_group group, uint32_t verb, int64_t *value, serry_error *error);
 

@@ -57,14 +57,14 @@ func (r *rank) serve() error {
 		if r.stopping.Err() != nil && (!r.outage.hasServed || r.drained()) {
 			return r.world.Leave(r.ctx)
 		}
-		idleRound, err := r.agreeOnRound()
+		err := r.agreeOnRound()
 		if err != nil {
 			return err
 		}
 		began := time.Now()
 		switch d := &r.demand; {
 		case d[wantsBatches] == 0 || r.outage.status.Missing > 0:
-			r.idle(idleRound)
+			r.idle()
 		case d[wantsSuspect] > 0:
 			err = r.runAlone(int(d[wantsSuspect]-1)/len(r.layers), int(d[wantsSuspect]-1)%len(r.layers))
 		default:
@@ -77,8 +77,8 @@ func (r *rank) serve() error {
 	}
 }
 
-// agreeOnRound sets r.demand, and returns the number of its AllReduce.
-func (r *rank) agreeOnRound() (uint64, error) {
+// agreeOnRound sets r.demand.
+func (r *rank) agreeOnRound() error {
 	// A Pass that has just had its last layer may start again soon, but a new one may also wait for its client.
 	n, first := r.lanes.gather(min(r.patience, time.Millisecond+r.lastRound/4))
 	r.demand = demand{wantsBatches: int64(n), wantsLayer: int64(-first)}
@@ -97,7 +97,7 @@ func (r *rank) agreeOnRound() (uint64, error) {
 	if quitter := r.demand[wantsFailedStart] - 1; err == nil && quitter >= 0 {
 		err = cmp.Or(failure, fmt.Errorf("the start has failed, because rank %d cannot load its experts; see its error", quitter))
 	}
-	return result.Seq, err
+	return err
 }
 
 // closeLimit is how long Serve waits at its end for a load that ignores its context.

@@ -209,7 +209,7 @@ class VLLM(Loop):
         idle = 0
         while True:
             try:
-                if error := self.answer(*self.requests.get(timeout=self.rounds.pause(idle))):
+                if error := self.answer(*self.requests.get(timeout=min(0.1, 0.002 * idle))):
                     raise error
             except queue.Empty:
                 idle = 0 if self.rounds.serve() else idle + 1

@@ -55,26 +55,25 @@ def test_broken_experts_cost_their_rank(kind):
 
 
 @loops
-@pytest.mark.parametrize("beside, most", [((), 2), ((1, 2, 3, 4), 3)])
+@pytest.mark.parametrize("beside, most", [((), 2), ((0, 3, 4, 6), 3)])
 def test_a_batch_that_crashes_experts_fails_alone(kind, beside, most):
     with Job(kind, size=8) as job:
         job.until_ranks(8)
         with job.busy(*beside) as others:
-            reply = job.ask(0, "crash", 7)
-            assert reply is None or "crash or hang" in reply["error"]  # it may end its own sender
+            reply = job.ask(7, "crash", 2)
+            print(reply)
+            assert reply is None or "crash or hang" in reply["error"]  # its expert may move to its own sender
         assert all(other.result() in ({}, None) for other in others)
         time.sleep(0.5)
-        assert len(set(job.alive()) | {0}) >= 8 - most
-        job.passes(job.alive()[-1])
+        assert len(set(job.alive()) | {7}) >= 8 - most
+        job.passes(job.alive()[0])
 
 
 @slow_loops
 def test_a_batch_that_hangs_experts_fails_alone(kind):
     with Job(kind, size=8, timeout=TIMEOUT) as job:
         job.until_ranks(8)
-        reply = job.pool.submit(job.ask, 0, "hang", 7)
-        until(lambda: reply.done() or job.metric(0, "serry_active_ranks") < 6, "the evictions")
-        assert "crash or hang" in reply.result()["error"]
+        assert "2 steps in a row" in job.ask(7, "hang", 2)["error"]
 
 
 @loops

@@ -95,6 +95,7 @@ const (
 	KindReport    Kind = 41 // how the sender spends its time, for the diagnosis of slowdowns
 	KindSummary   Kind = 42 // the contribution for those ranks of the receiver's host that get no rows
 	KindLoading   Kind = 43 // the sender is loading weights, and makes progress
+	KindBell      Kind = 44 // the sender has work for ranks that may be idle
 )
 
 // Size of an encoded Header in bytes.

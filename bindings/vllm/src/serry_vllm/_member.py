@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 
 from . import _experts
-from ._plan import LONGEST_START, Refused
+from ._plan import LONGEST_START, PAUSE, Refused
 from ._progress import LoadProgress
 from ._state import BEAT, Coverage, Report, Settings
 
@@ -64,7 +64,7 @@ class Member:
         assert self._rounds is not None
         with self._ending_rank_on_error():
             self._idle = 0 if self._rounds.serve() else self._idle + 1
-        self.patience = self._rounds.pause(self._idle)
+        self.patience = min(PAUSE, 0.002 * self._idle)
 
     def leave(self) -> None:
         """Tells the others, so that they need no majority to go on."""

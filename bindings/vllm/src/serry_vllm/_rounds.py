@@ -22,7 +22,7 @@ import torch
 import torch.distributed as dist
 from serry.ep import _balance
 from serry.ep._blame import Batch, LayerStep
-from serry.ep._team import Team, idle_pause, loading
+from serry.ep._team import Team, loading
 
 from ._layer import Layer
 from ._plan import PAUSE, Shares
@@ -87,8 +87,6 @@ class Rounds:
         weights_version: identifies the contents of the weights.
         reach: as for Restorer.
     """
-
-    pause = staticmethod(idle_pause)
 
     def __init__(
         self,

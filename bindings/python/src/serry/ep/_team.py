@@ -18,12 +18,9 @@ from . import _abi, _world
 # All exchanges of a round must have one size, whatever the models. In a larger model, experts share their counters.
 _COUNTERS = 512
 
-_BEGIN_LOAD, _END_LOAD, _COUNT_OUTAGE, _ADMIT_IF_QUIET = range(4)  # as in steps.h
+_BEGIN_LOAD, _END_LOAD, _COUNT_OUTAGE, _ADMIT_IF_QUIET, _RING, _SLEEP = range(6)  # as in steps.h
 
-
-def idle_pause(rounds: int) -> float:
-    """Returns how long the ranks sleep after so many rounds in a row without work. A new request waits that long."""
-    return min(0.03, 0.002 * rounds)
+_IDLE_POLL = 250_000_000  # nanoseconds: how soon idle ranks admit a replacement
 
 
 @contextlib.contextmanager
@@ -56,7 +53,7 @@ class Team:
         self.epoch, self.ranks = 0, tuple(range(self.size))
         """As the newest exchange has shown them, so they are equal on all survivors."""
         self.has_left = False
-        self._world, self._missing = world, 0
+        self._world, self._handle, self._missing = world, int(world.handle), 0
         self._counters = numpy.zeros(_COUNTERS, numpy.int64)
 
     def leave(self) -> None:
@@ -89,17 +86,25 @@ class Team:
         counters: list[int] = self._counters[:experts].tolist()
         return counters if experts <= _COUNTERS else [counters[e % _COUNTERS] for e in range(experts)]
 
+    def sleep(self) -> None:
+        """Waits after a meet at which no rank had work, at most until a rank rings or is lost."""
+        _tell(self._handle, _SLEEP, _IDLE_POLL)
+
+    def ring(self) -> None:
+        """Ends the present or next sleep of all ranks."""
+        _tell(self._handle, _RING, 0)
+
     def show_missing(self, experts: int) -> None:
         """Shows a number of missing experts in the metrics and in serry status."""
         if experts != self._missing:
-            _tell(self._world.handle, _COUNT_OUTAGE, experts - self._missing)
+            _tell(self._handle, _COUNT_OUTAGE, experts - self._missing)
             self._missing = experts
 
     @contextlib.contextmanager
     def admitting_only_if_quiet(self) -> Iterator[None]:
         """Makes a boundary in the block admit nobody while the program has a collective in flight."""
-        _tell(self._world.handle, _ADMIT_IF_QUIET, 1)
+        _tell(self._handle, _ADMIT_IF_QUIET, 1)
         try:
             yield
         finally:
-            _tell(self._world.handle, _ADMIT_IF_QUIET, 0)
+            _tell(self._handle, _ADMIT_IF_QUIET, 0)

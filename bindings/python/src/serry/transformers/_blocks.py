@@ -67,6 +67,7 @@ class Blocks:
                 del self._owners[model]
                 if not self._owners:
                     self._coordinator.standby.stop()
+                    self._coordinator.wake()
         return is_outermost and not sys.is_finalizing()
 
     def _finish_after(self, error: BaseException) -> None:

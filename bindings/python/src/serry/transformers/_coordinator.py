@@ -17,7 +17,7 @@ import torch.distributed as dist
 from .. import _control
 from ..ep import Buffer, StepFailed, _errors, _world
 from ..ep._blame import SHARED_REASONS, Batch
-from ..ep._team import idle_pause, loading
+from ..ep._team import loading
 from ..errors import Code, Evicted, Failure, RankLost, SourceLost
 from . import _default_group, _saving
 from ._blocks import Blocks
@@ -64,12 +64,13 @@ class Coordinator:
         self._step_order: dict[int, int] = {}  # each trained model's position in the program's loop
         self._position = 0  # that of the last next_step
         self._sweep = Sweep()
-        self._idle_rounds, self._busy_at = 0, 0.0  # the rounds in a row without work, and when they began
+        self._idle_since = 0.0  # since when no round has had work, or 0
+        self._may_sleep = False  # the last round had no work, and this rank has not rung since
         self._missed: Exception | None = None  # what all ranks would have raised while this one only served
         self._departure = ""  # why this rank has left the world
         self._unraised: BaseException | None = None  # with which the standby has ended
         self._checked = UNFILLED  # the epoch for which the missing experts were last counted
-        self.standby, self.blocks = Standby(self._stand_by), Blocks(self)
+        self.standby, self.blocks = Standby(self._stand_by, self._sleep), Blocks(self)
 
     def add(self, state: State, options: Options) -> Model:
         """Spreads a model. A replacement only learns which experts it will hold."""
@@ -122,6 +123,7 @@ class Coordinator:
     def _infer(self, model: Model, call: Call, tokens: Tokens, batch: Batch) -> None:
         ids = tokens[1] if tokens[1].is_cpu else None  # to read them from a GPU would take one more wait for its stream
         while batch.outcome is None:
+            self.wake()  # also a thread that sleeps with the lock
             with self._lock:
                 calls = self._meet(call._replace(suspect=1) if batch.is_suspect else call, ids=ids)
                 model.infer(call, tokens, batch, _has_suspect(call, calls))
@@ -136,16 +138,26 @@ class Coordinator:
             raise missed
         return bool(calls)
 
-    def _stand_by(self) -> float | None:
+    def _sleep(self) -> None:
+        if self._idle_since:
+            self.team.sleep()
+
+    def wake(self) -> None:
+        """Wakes the ranks if they may be asleep."""
+        if self._may_sleep:
+            self._may_sleep = False
+            self.team.ring()
+
+    def _stand_by(self) -> bool:
         try:
             self._or_leave(self._meet, Call(Kind.IDLE))
         except BaseException as error:
             if not self.blocks.is_guest():  # the block has ended, and its thread reports what has happened
-                return None
+                return False
             _log.error("serry.transformers: rank %d no longer computes its experts: %r", self.team.rank, error)
             self._unraised = error
-            return None
-        return idle_pause(self._idle_rounds)
+            return False
+        return True
 
     def _or_leave(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         """Leaves the world after any exception that the other ranks do not share, because they wait in a round or its step."""
@@ -204,6 +216,7 @@ class Coordinator:
         with self._lock:
             if own.kind != Kind.IDLE:
                 self.check_member()
+                self.wake()
             if own.kind > Kind.START and self._is_unfilled():
                 self._meet(Call(Kind.FILL))
             is_main, began = threading.current_thread() is threading.main_thread(), time.monotonic()
@@ -220,10 +233,11 @@ class Coordinator:
                         return calls
                 if own.kind == Kind.IDLE:
                     return calls
-                if self._idle_rounds:
-                    if time.monotonic() - max(began, self._busy_at) > patience:
+                if self._idle_since:
+                    if time.monotonic() - max(began, self._idle_since) > patience:
                         return {}
-                    self._lock.wait(idle_pause(self._idle_rounds))
+                    self._lock.wait(0.001)  # another thread may have work
+                    self._sleep()
 
     def _complete(self, own: Call, admits: bool, is_main: bool, waited: float) -> Call:
         models, is_default = list(self._models.values()), not self._own_world
@@ -244,9 +258,8 @@ class Coordinator:
         """Does what the ranks have decided, and reports whether it is this call's turn."""
         team, decision = self.team, decide(calls)
         first = decision.call
-        self._idle_rounds = self._idle_rounds + 1 if first.kind == Kind.IDLE else 0
-        if self._idle_rounds == 1:
-            self._busy_at = time.monotonic()
+        self._idle_since = (self._idle_since or time.monotonic()) if first.kind == Kind.IDLE else 0.0
+        self._may_sleep = first.kind == Kind.IDLE
         if self._checked != team.epoch:
             self._show_missing()
         if len(decision.errors) == len(calls):
@@ -257,7 +270,7 @@ class Coordinator:
             with self._failing_alone():
                 raise RuntimeError(decision.errors[team.rank])
         if decision.errors or decision.admits and self._admit(calls):
-            self._idle_rounds = 0
+            self._idle_since = 0.0
             return False
         if decision.may_repair and any(call.placed != team.epoch for call in calls.values()):
             with self._failing_alone():

@@ -19,11 +19,11 @@ _LEAST_GRACE, _MOST_GRACE = 0.02, 0.1
 class Standby:
     """A thread that takes part in rounds, but never while the program is inside the model.
 
-    serve does one round, and returns how long to sleep, or None to end the thread.
+    serve does one round, and returns False to end the thread. sleep then waits if no rank had work.
     """
 
-    def __init__(self, serve: Callable[[], float | None]) -> None:
-        self._serve = serve
+    def __init__(self, serve: Callable[[], bool], sleep: Callable[[], None]) -> None:
+        self._serve, self._sleep = serve, sleep
         self._round = threading.RLock()  # the thread holds it during a round
         self._calls: dict[object, None] = {}  # those of the program that are under way
         self._free_at = 0.0
@@ -78,15 +78,15 @@ class Standby:
     def _run(self, stop: threading.Event, device: torch.device) -> None:
         if device.type == "cuda":
             torch.cuda.set_device(device)
-        pause: float | None = _LEAST_GRACE
-        while pause is not None and not stop.wait(pause):
+        while not stop.is_set():
             with self._round:
-                early = self._free_at - time.monotonic()
-                if self._calls or stop.is_set():
-                    pause = _LEAST_GRACE
-                elif early > 0:
-                    pause = min(early, _LEAST_GRACE)
-                else:
+                pause = _LEAST_GRACE if self._calls else min(self._free_at - time.monotonic(), _LEAST_GRACE)
+                if pause <= 0 and not stop.is_set():
                     if torch.get_num_threads() != self._threads:  # each thread has its own, and it can change the bits
                         torch.set_num_threads(self._threads)
-                    pause = self._serve()
+                    if not self._serve():
+                        return
+            if pause > 0:
+                stop.wait(pause)
+            elif not self._calls and not stop.is_set():
+                self._sleep()
