@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/ep/route"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
 )
@@ -284,4 +285,44 @@ func TestReplacementOnUsedHostWarns(t *testing.T) {
 	require.Contains(t, replaceOn(j.hosts[0]), "moved_ranks=[2]")
 	require.Positive(t, j.atRisk()["host"])
 	require.Zero(t, j.atRisk()["rank"])
+}
+
+// Rank 2 loads for three timeouts, or hangs.
+func TestOnlyALoadWithoutProgressIsLate(t *testing.T) {
+	long.Only(t)
+	const timeout = 2 * time.Second
+	for _, hangs := range []bool{false, true} {
+		store, release := rendezvous.NewMem(), make(chan struct{})
+		var ranks, waiting sync.WaitGroup
+		for rank := range 3 {
+			load := func(string, []int) error {
+				if rank == 2 && hangs {
+					<-release
+				} else if rank == 2 {
+					time.Sleep(3 * timeout)
+				}
+				return nil
+			}
+			group := map[bool]*sync.WaitGroup{true: &ranks, false: &waiting}[rank == 2]
+			group.Go(func() {
+				w, err := pg.Join(t.Context(), pg.Config{Rank: rank, Size: 3, Store: store, LoadExperts: load, Options: pg.Options{Timeout: timeout}})
+				require.NoError(t, err)
+				defer w.Close()
+				for _, name := range []string{"first", "second"} {
+					buf, err := New(t.Context(), w.Group, Config{Experts: 6, TopK: 2, Hidden: 4, Replicas: 2, Policy: Rerun})
+					require.NoError(t, err)
+					if err = buf.LoadExperts(name); rank == 2 && hangs {
+						return
+					}
+					require.NoError(t, err)
+				}
+				result, err := w.Barrier(t.Context())
+				require.NoError(t, err)
+				require.Equal(t, !hangs, result.Active.Has(2))
+			})
+		}
+		waiting.Wait()
+		close(release)
+		ranks.Wait()
+	}
 }

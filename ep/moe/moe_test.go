@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/ep"
+	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg"
 	"github.com/serry-project/serry/rendezvous"
@@ -436,4 +437,36 @@ func TestBadModelsAreRefused(t *testing.T) {
 		c := newCluster(t, 1, small, pg.Options{}, func(_ int, m *Model) { change(m) })
 		require.ErrorContains(t, c.end(0), want)
 	}
+}
+
+func TestAGivenPlacementIsLoadedFirst(t *testing.T) {
+	var strays atomic.Int64
+	c := newCluster(t, 2, small, pg.Options{}, func(rank int, m *Model) {
+		m.Shape.Placement = &route.Placement{Experts: 8, Ranks: 2, Replicas: [][]int{{1}, {1}, {1}, {0}, {1}, {0}, {0}, {0}}}
+		load := m.Weights.Load
+		m.Weights.Load = func(ctx context.Context, layer, expert int) ([]byte, error) {
+			if m.Shape.Placement.Replicas[expert][0] != rank {
+				strays.Add(1)
+			}
+			return load(ctx, layer, expert)
+		}
+	})
+	require.NoError(t, c.pass(0))
+	require.Zero(t, strays.Load())
+}
+
+func TestOneDamagedExpertEndsTheStart(t *testing.T) {
+	long.Only(t)
+	c := newCluster(t, 3, small, pg.Options{Timeout: 10 * time.Second}, func(_ int, m *Model) {
+		load := m.Weights.Load
+		m.Weights.Load = func(ctx context.Context, layer, expert int) ([]byte, error) {
+			if layer == 1 && expert == 5 {
+				return nil, errors.New("damaged")
+			}
+			return load(ctx, layer, expert)
+		}
+	})
+	errs := []error{c.end(0), c.end(1), c.end(2)}
+	require.NotContains(t, errs, nil)
+	require.ErrorContains(t, errors.Join(errs...), "expert 5 of layer 1: damaged")
 }

@@ -197,6 +197,8 @@ def test_hangs():
     assert "API server" in hang(100, answered=80)
     assert not hang(400, answered=None, heartbeats={"engine": 0})
     assert "--start-timeout" in hang(600, answered=None)
+    assert not _watch.hang(_watch.Rank(0, 1, 0), None, 600, 10, 500, loaded=200)
+    assert "without progress" in _watch.hang(_watch.Rank(0, 1, 0), None, 800, 10, 500, loaded=200)
 
 
 def test_world(tmp_path):
