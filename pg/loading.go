@@ -2,9 +2,11 @@ package pg
 
 import (
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/base/wire"
 	"github.com/serry-project/serry/pg/internal/experts"
 )
@@ -28,10 +30,10 @@ func (n *loadNotices) excuses(now, timeout time.Duration) bool {
 func (p epPort) Loading(timeout time.Duration) (done func()) {
 	w, ended := p.g.w, make(chan struct{})
 	go func() {
-		defer w.proc.guard()
+		defer bug.Caught()
 		ticker := time.NewTicker(min(max(timeout/4, time.Millisecond), 5*time.Second))
 		defer ticker.Stop()
-		watch := experts.NewLoadWatch(timeout, w.proc.ground.Now(), experts.LoadedBytes())
+		watch := experts.NewLoadWatch(timeout, w.proc.ground.Now(), loadedBytes())
 		for {
 			select {
 			case <-ended:
@@ -40,13 +42,21 @@ func (p epPort) Loading(timeout time.Duration) (done func()) {
 				return
 			case <-ticker.C:
 			}
-			if watch.Progresses(w.proc.ground.Now(), experts.LoadedBytes()) {
+			if watch.Progresses(w.proc.ground.Now(), loadedBytes()) {
 				w.proc.loads.hear(w.proc.ground.Now())
 				w.proc.agent.Do(func() { w.notifyAll(wire.KindLoading) })
 			}
 		}
 	}()
 	return func() { close(ended) }
+}
+
+// loadedBytes grows while this process reads or writes storage, or fills more memory than it has ever had.
+// It does not count sockets, on which heartbeats arrive.
+func loadedBytes() int64 {
+	var u syscall.Rusage
+	_ = syscall.Getrusage(syscall.RUSAGE_SELF, &u) // it fails only for bad arguments
+	return 512*int64(u.Inblock+u.Oublock) + 1024*int64(u.Maxrss)
 }
 
 // notifyAll sends an empty frame to all other members, unless their links are full. It runs on the event loop.

@@ -1,9 +1,6 @@
 package experts
 
-import (
-	"syscall"
-	"time"
-)
+import "time"
 
 const (
 	// progressBytes is more than a process that only waits reads or allocates.
@@ -21,7 +18,7 @@ type LoadWatch struct {
 	bytes      int64 // at that time
 }
 
-// NewLoadWatch begins to watch at a time and a value of LoadedBytes.
+// NewLoadWatch begins to watch at a time, and at a count of the bytes that the process has loaded.
 func NewLoadWatch(timeout, now time.Duration, bytes int64) LoadWatch {
 	return LoadWatch{quiet: min(quietTimeouts*min(timeout, maxQuiet), maxQuiet), progressAt: now, bytes: bytes}
 }
@@ -32,12 +29,4 @@ func (w *LoadWatch) Progresses(now time.Duration, bytes int64) bool {
 		w.progressAt, w.bytes = now, bytes
 	}
 	return now-w.progressAt < w.quiet
-}
-
-// LoadedBytes grows while this process reads or writes storage, or fills more memory than it has ever had.
-// It does not count sockets, on which heartbeats arrive.
-func LoadedBytes() int64 {
-	var u syscall.Rusage
-	_ = syscall.Getrusage(syscall.RUSAGE_SELF, &u) // it fails only for bad arguments
-	return 512*int64(u.Inblock+u.Oublock) + 1024*int64(u.Maxrss)
 }

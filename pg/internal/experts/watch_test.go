@@ -17,5 +17,4 @@ func TestALoadProgressesWhileItFillsMemory(t *testing.T) {
 	w = NewLoadWatch(1<<62, 0, 0)
 	require.True(t, w.Progresses(maxQuiet-1, 0))
 	require.False(t, w.Progresses(maxQuiet, 0))
-	require.Positive(t, LoadedBytes())
 }
