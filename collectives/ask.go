@@ -1,6 +1,8 @@
 package collectives
 
 import (
+	"cmp"
+	"errors"
 	"time"
 
 	"github.com/serry-project/serry/device"
@@ -12,27 +14,28 @@ import (
 // another way, and sends the rest of that operation directly. From then on Missing names only ranks that are late
 // themselves. Before, it may also name ranks that have arrived, and the wait-for graph never blames those.
 
-// askAfter is how long an operation waits before it asks, unless a quarter of its timeout is shorter.
-const askAfter = time.Second
-
-// askIfSlow is called when an operation is blocked. It asks again after each interval, since a link may have been full.
+// askIfSlow is called when an operation is blocked. It asks after Config.AskAfter, or a quarter of the timeout if that is shorter.
+// It asks again after pauses that grow fourfold, since the request or its answer may have met a full link.
 func (c *Comm) askIfSlow(o *Op) {
-	now, patience := c.mem.Now(), askAfter
+	now, patience := c.mem.Now(), cmp.Or(c.cfg.AskAfter, time.Second)
 	if o.Deadline > 0 {
 		patience = min(patience, o.Deadline/4)
 	}
 	if o.askAt == 0 {
-		o.askAt = now + patience
+		o.askAt, o.askedAll = now+patience, 0
 	}
 	if now < o.askAt {
 		return
 	}
-	o.askAt = now + patience
+	o.askedAll = min(o.askedAll+1, 4)
+	o.askAt = now + patience<<(2*o.askedAll)
 	raise(&c.askedFor, o.Seq)
 	for _, p := range o.Ver.remotes { // even one whose hold has come: that may have overtaken its summary
 		f := c.outbox.frameOf(o, wire.KindDone)
 		f.Flags = flagAsk
-		_ = c.outbox.send(p, f)
+		if errors.Is(c.outbox.send(p, f), device.ErrFull) {
+			o.askAt = now + patience
+		}
 	}
 }
 

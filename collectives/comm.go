@@ -4,6 +4,7 @@ import (
 	"errors"
 	"log/slog"
 	"sync/atomic"
+	"time"
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/device"
@@ -120,6 +121,9 @@ type Config struct {
 	Words  []byte // the host's control table, or WordsBytes of private memory if no peer shares memory
 	Shape  Shape
 	Retain int // the size up to which an operation may retain its data and skip the completion hop; at most a staging buffer
+
+	// AskAfter is how long an operation waits before it suspects a gateway, and asks for direct frames (default 1 s).
+	AskAfter time.Duration
 
 	// MaxExchange is the most bytes that an Exchange may send, if that exceeds a staging buffer. Its parts are then stored in a block.
 	MaxExchange int

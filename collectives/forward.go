@@ -1,6 +1,7 @@
 package collectives
 
 import (
+	"cmp"
 	"slices"
 	"time"
 
@@ -13,7 +14,8 @@ import (
 // event loops answer.
 type forwarder struct{ *common }
 
-// askEvery is the interval between requests. The peer may not know of the cut yet, or its link may be full.
+// askEvery is the first interval between requests. The peer may not know of the cut yet, or its link may be full.
+// It doubles whenever all members have been asked, up to a twentieth of Config.AskAfter.
 const askEvery = 2 * time.Millisecond
 
 // ask requests the missing contributions of lost members. The operation is at or below the cut, so some survivor has them.
@@ -33,8 +35,10 @@ func (fw *forwarder) ask(o *Op) {
 
 func (fw *forwarder) mayAsk(o *Op) bool {
 	t := fw.mem.Now()
-	fw.waker.retryWithin(askEvery)
-	if o.asked != 0 && t-o.asked < askEvery {
+	sweeps := max(o.asks-1, 0) * askAtOnce / max(fw.size, askAtOnce)
+	pause := max(askEvery, min(askEvery<<min(sweeps, 20), cmp.Or(fw.cfg.AskAfter, time.Second)/20))
+	fw.waker.retryWithin(pause)
+	if o.asked != 0 && t-o.asked < pause {
 		return false
 	}
 	o.asked = t

@@ -167,7 +167,7 @@ func (x *hostsRank) run() bool {
 }
 
 func (x *hostsRank) losePatience() bool {
-	x.now, x.bits = x.now+askAfter, 0
+	x.now, x.bits = x.now+time.Hour, 0
 	return x.run()
 }
 

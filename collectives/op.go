@@ -84,6 +84,7 @@ type agreement struct {
 	speaks    bool          // this rank sends the announcement of its host, or its own if the version has no gateways
 	heldBy    int           // the number of remote members that are known to have joined the hop
 	askAt     time.Duration // when the remote members are next asked to send directly; 0 until the attempt is blocked
+	askedAll  int           // how often they were
 	hopped    bool          // the path has run the completion hop itself, as a schedule
 	asked     time.Duration // when the data of a lost member was last requested
 	asks      int           // how many times that data has been requested

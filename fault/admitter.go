@@ -298,6 +298,11 @@ func (a *admitter) due() Time {
 func (a *admitter) newEpoch(v *Value) {
 	a.admission = nil
 	if v.At != 0 {
+		for _, r := range a.requests {
+			if !slices.ContainsFunc(a.view.Members, func(m Member) bool { return m.Nonce == r.Nonce }) {
+				a.emit(Send{Nonce: r.Nonce, Msg: Stale{a.view}})
+			}
+		}
 		a.requests, a.timeouts = nil, 0
 	}
 }

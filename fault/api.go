@@ -137,7 +137,7 @@ type Config struct {
 	Stateless bool
 
 	HeartbeatLimit time.Duration // the time unit of failure detection, which should equal the driver's limit for Silent (default 1 s)
-	BallotTimeout  time.Duration // the expected time of a round trip; it paces repeated requests, and a leader's further ballots (default 20 ms)
+	BallotTimeout  time.Duration // the expected time of a round trip; it paces a leader's further ballots (default 20 ms)
 	AskTimeout     time.Duration // after an Overdue, how long a member of this host may take to reply (default half of HeartbeatLimit, from 200 to 500 ms)
 	WitnessLimit   time.Duration // how long the witness may take to answer one question (default 3/8 of HeartbeatLimit)
 	// a member without a quorum ends with NoQuorum after this time, or when an operation times out (default 3/8 of HeartbeatLimit)

@@ -88,7 +88,7 @@ func (b *arbiter) onAnswers(q *inquiry, answers []answer) {
 		b.inquiries = slices.DeleteFunc(b.inquiries, func(x *inquiry) bool { return x == q })
 		return
 	}
-	q.nextAt = b.now + max(b.cfg.BallotTimeout, b.backOff(q.since))
+	q.nextAt = b.now + max(b.cfg.BallotTimeout, min(b.now-q.since, b.cfg.HeartbeatLimit/8))
 	if b.lasted(q.since, q.Timeout) { // the driver does not miss a member that has stopped after it arrived
 		b.tracer.onOverdue(Overdue{q.Group, q.Seq, b.unknown(q)})
 	}

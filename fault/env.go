@@ -158,3 +158,10 @@ func (e *env) backOff(since Time) Time {
 	}
 	return min(e.now-since, e.cfg.HeartbeatLimit) / 8
 }
+
+// repeatAt returns when to repeat a message that was first sent at since. A link loses nothing that it has accepted, so a
+// message is lost only if its receiver was not linked yet, or had too many for a later epoch. That is rare, and a slow
+// member must not get more work.
+func (e *env) repeatAt(since Time) Time {
+	return e.now + min(max(e.now-since, e.cfg.HeartbeatLimit/4), e.cfg.HeartbeatLimit)
+}

@@ -7,7 +7,7 @@ import (
 )
 
 // probationWatch looks for a deadlock that this process causes while it is on probation, without waiting for a
-// timeout. Every AskTimeout it asks the driver what the caller waits for. If that has not changed, it follows the
+// timeout. At regular times it asks the driver what the caller waits for. If that has not changed, it follows the
 // wait-for graph from there. It never accuses another member.
 type probationWatch struct {
 	*env
@@ -42,7 +42,7 @@ func (w *probationWatch) advance() {
 // pause schedules the next survey, unless the probation is over.
 func (w *probationWatch) pause() {
 	if w.tracer.onProbation {
-		w.nextAt = w.now + w.cfg.AskTimeout
+		w.nextAt = w.now + max(w.cfg.AskTimeout, w.cfg.HeartbeatLimit/2) // where all is slow, so is every wait
 	}
 }
 

@@ -51,8 +51,8 @@ type attempt struct {
 	votes        Set  // the ranks that have voted in the phase, directly or by proxy
 	witnessVoted bool
 
-	retryAt     Time // when the requests without an answer are next considered
-	retries     int
+	retryAt     Time // when the promises so far are next considered
+	resendAt    Time // when the requests without an answer are repeated
 	keepAliveAt Time
 }
 
@@ -91,7 +91,7 @@ func (p *proposer) stagger() (wait Time) {
 			break
 		}
 		if p.detector.responsive(m.ID) {
-			wait += p.cfg.BallotTimeout / 4
+			wait += max(p.cfg.BallotTimeout/4, p.cfg.HeartbeatLimit/200)
 		}
 	}
 	return wait
@@ -171,7 +171,7 @@ func (p *proposer) sendPrepare(x prepare) {
 	}
 	x.header, x.Ballot, x.Groups = p.header(), p.highest, p.groups.containing(x.Groups, named)
 	p.attempt = &attempt{prepare: x, startedAt: p.now, phaseAt: p.now, retryAt: p.now + p.roundTime()/2}
-	p.attempt.keepAliveAt = p.now + p.cfg.HeartbeatLimit/4
+	p.attempt.keepAliveAt, p.attempt.resendAt = p.now+p.cfg.HeartbeatLimit/4, p.repeatAt(p.now)
 	for _, m := range p.view.Members {
 		if !p.detector.isDead(m.ID) {
 			p.askedAt[m.Slot] = cmp.Or(p.askedAt[m.Slot], p.now)
@@ -418,7 +418,7 @@ func (p *proposer) sendAccept(v Value) {
 	a := p.attempt
 	a.accepting, a.value = true, v
 	a.phaseAt, a.votes, a.witnessVoted = p.now, Set{}, false
-	a.retryAt = p.now + 5*p.cfg.BallotTimeout
+	a.retryAt, a.resendAt = p.now+5*p.cfg.BallotTimeout, p.repeatAt(p.now)
 	for _, m := range p.view.Members {
 		if !p.detector.isDead(m.ID) {
 			p.send(m.ID, accept{p.header(), a.ballot(), v})
@@ -426,24 +426,27 @@ func (p *proposer) sendAccept(v Value) {
 	}
 }
 
-// retry repeats the requests that have no answer: the accept each time, and the prepare every tenth time.
+// retry sets the next time at which the ballot is considered, and repeats the requests that have long had no answer.
 func (p *proposer) retry() {
 	a := p.attempt
 	if p.now < a.retryAt {
 		return
 	}
-	a.retries++
 	interval := p.roundTime() / 2
 	if a.accepting {
 		interval = 5 * p.cfg.BallotTimeout
 	}
 	a.retryAt = p.now + max(interval, p.backOff(a.startedAt))
+	if p.now < a.resendAt {
+		return
+	}
+	a.resendAt = p.repeatAt(a.phaseAt)
 	for _, m := range p.view.Members {
 		switch {
 		case p.detector.isDead(m.ID):
 		case a.accepting && !a.votes.Has(m.Slot):
 			p.detector.resend(m.ID, accept{p.header(), a.ballot(), a.value})
-		case !a.accepting && a.retries%10 == 0 && !a.promised.Has(m.Slot) && m.ID != p.self:
+		case !a.accepting && !a.promised.Has(m.Slot) && m.ID != p.self:
 			p.detector.resend(m.ID, a.prepare)
 		}
 	}

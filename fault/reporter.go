@@ -37,7 +37,7 @@ func (r *reporter) current() []report {
 }
 
 // publish sends the reports to the leader, and to the proposer of the promised ballot. While a view change is pending, it repeats them
-// regularly.
+// ever more rarely.
 //
 // A member that is up to date gets only the reports that have changed. When a host dies, every member sends a new report for each rank of
 // that host, and passing on all reports each time would fill the link for seconds.
@@ -47,7 +47,7 @@ func (r *reporter) publish(leader ID, promised Ballot, pendingSince Time) {
 	r.withdraw()
 	if pendingSince != 0 && r.now >= r.resendAt {
 		r.upToDate = r.upToDate.And(d.awaited) // do not resend to members that are unreachable, on whose links the repeats would pile up
-		r.resendAt = r.now + max(5*r.cfg.BallotTimeout, 2*r.backOff(pendingSince))
+		r.resendAt = r.repeatAt(pendingSince)
 	}
 	if r.own.N == 0 && len(d.reports.byRank) == 0 {
 		return

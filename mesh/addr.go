@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"time"
 
 	"github.com/serry-project/serry/collectives/plan"
 	"github.com/serry-project/serry/internal/base/codec"
@@ -29,11 +30,21 @@ type Address struct {
 	Costs        plan.Costs     // the measured costs of its host; addresses are part of the view, so all members plan with the same costs
 	RDMA         plan.RDMACosts // zero if it has no RDMA
 	ForcesRDMA   bool           // Config.Links is "rdma"
+
+	HeartbeatEvery, HeartbeatLimit time.Duration // as in Config
+}
+
+// beatsTo returns how often a process sends heartbeats to another, which may have a shorter limit.
+func (a *Address) beatsTo(other *Address) time.Duration {
+	if other.HeartbeatLimit < a.HeartbeatLimit {
+		return max(min(a.HeartbeatEvery, other.HeartbeatLimit/10), 100*time.Microsecond)
+	}
+	return a.HeartbeatEvery
 }
 
 const (
 	addrMagic   = "serryAD"
-	addrVersion = 4
+	addrVersion = 5
 	maxAddr     = 4096
 )
 
@@ -61,6 +72,8 @@ func (a *Address) encode() []byte {
 	e.Bool(a.NoChecksum)
 	e.U32(uint32(a.Cores))
 	e.Bool(a.ForcesRDMA)
+	e.U64(uint64(a.HeartbeatEvery))
+	e.U64(uint64(a.HeartbeatLimit))
 	for _, c := range a.costs() {
 		e.U32(math.Float32bits(float32(*c)))
 	}
@@ -91,6 +104,7 @@ func ParseAddr(b []byte) (*Address, error) {
 	a.OnlyTCP, a.NoChecksum = d.U8() != 0, d.U8() != 0
 	a.Cores = int(d.U32())
 	a.ForcesRDMA = d.Bool()
+	a.HeartbeatEvery, a.HeartbeatLimit = time.Duration(d.U64()), time.Duration(d.U64())
 	for _, c := range a.costs() {
 		*c = float64(math.Float32frombits(d.U32()))
 		d.Bad = d.Bad || math.IsNaN(*c)

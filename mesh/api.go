@@ -72,7 +72,7 @@ type Config struct {
 	// NoAffinity keeps Open from calling sched_setaffinity while it measures the costs of the host.
 	NoAffinity bool
 
-	HeartbeatEvery time.Duration                 // the interval of heartbeats between processes on different hosts (default 100 ms)
+	HeartbeatEvery time.Duration                 // the interval of heartbeats between processes on different hosts (default 100 ms); less for a peer with a shorter limit
 	HeartbeatLimit time.Duration                 // silence for this long is reported (default 1 s)
 	NoChecksum     bool                          // leave CRC32C out of TCP frames
 	Streams        int                           // the number of sockets for a busy TCP link; by default it follows from the route and from measured throughput

@@ -9,17 +9,30 @@ import (
 	"github.com/serry-project/serry/internal/base/wire"
 )
 
-// heartbeater sends a heartbeat to each peer on another host every HeartbeatEvery, and reports the peers from which no byte has arrived for
+// heartbeater sends a heartbeat to each peer on another host at that link's interval, and reports the peers from which no byte has arrived for
 // HeartbeatLimit. Time during which the loop itself did not run does not count as a peer's silence. loop.runMu guards it.
 //
 // No frame is delivered while heartbeats are sent. A round over many peers is therefore divided into turns, which are spread over the interval.
 type heartbeater struct {
 	next   time.Duration // when the method run must next be called; 0: no peer is on another host or on a rail
 	send   time.Duration // when the next turn of heartbeats is due
+	round  time.Duration // the shortest interval of any link so far
 	turn   uint64        // counts the turns
 	now    time.Duration // the time of the loop's current iteration
 	n      uint64
 	silent silenceLog
+}
+
+// beats has the intervals of one link's heartbeats.
+type beats struct {
+	out, in time.Duration
+	limit   time.Duration // the shorter one of the two ends
+	sentAt  time.Duration
+}
+
+func beatsWith(cfg *Config, peer *Address) beats {
+	self := &Address{HeartbeatEvery: cfg.HeartbeatEvery, HeartbeatLimit: cfg.HeartbeatLimit}
+	return beats{out: self.beatsTo(peer), in: peer.beatsTo(self), limit: min(self.HeartbeatLimit, peer.HeartbeatLimit)}
 }
 
 const (
@@ -49,9 +62,9 @@ func (m *silenceLog) flush(log *slog.Logger, now, limit time.Duration, last bool
 	}
 }
 
-func (b *heartbeater) start(l *loop) {
-	if b.next == 0 {
-		b.next = l.m.Now()
+func (b *heartbeater) start(l *loop, p *Peer) {
+	if b.next == 0 || p.beats.out < b.round {
+		b.round, b.next, b.send = p.beats.out, l.m.Now(), l.m.Now()
 	}
 }
 
@@ -61,7 +74,7 @@ func (b *heartbeater) discountDelay(l *loop, now time.Duration) {
 	if b.next == 0 {
 		return
 	}
-	if d := now - b.next; d > l.m.cfg.HeartbeatEvery {
+	if d := now - b.next; d > b.round {
 		for _, p := range l.remotePeers {
 			p.excuse(d, now)
 		}
@@ -141,7 +154,7 @@ func (b *heartbeater) sendDue(l *loop, now time.Duration) {
 	}
 	peers := max(len(l.remotePeers), l.onRails())
 	turns := uint64(min((peers+beatsInTurn-1)/beatsInTurn, maxTurns))
-	between := l.m.cfg.HeartbeatEvery / time.Duration(turns)
+	between := b.round / time.Duration(turns)
 	due := min(1+uint64((now-b.send)/between), turns)
 	for _, p := range l.byID {
 		if (p.id%turns+turns-b.turn%turns)%turns < due {
@@ -154,6 +167,10 @@ func (b *heartbeater) sendDue(l *loop, now time.Duration) {
 
 // beat shows a peer that this process is alive, unless other frames have done so since the last round.
 func (b *heartbeater) beat(l *loop, p *Peer, now time.Duration) {
+	if p.beats.out > b.round && now-p.beats.sentAt < p.beats.out-b.round { // another link has a shorter limit
+		return
+	}
+	p.beats.sentAt = now
 	onRail := l.checkRail(p)
 	if p.mem != nil || p.ended.Load() {
 		return
@@ -161,7 +178,7 @@ func (b *heartbeater) beat(l *loop, p *Peer, now time.Duration) {
 	cfg := &l.m.cfg
 	_, sent := p.base.Bytes()
 	// Leaving a heartbeat out can double the pause between two frames. On a rail, the byte on the socket is the heartbeat.
-	busy := sent != p.sentAtBeat && (onRail || 4*cfg.HeartbeatEvery <= cfg.HeartbeatLimit)
+	busy := sent != p.sentAtBeat && (onRail || 4*p.beats.out <= p.beats.limit)
 	b.n++
 	switch {
 	case p.link != p.base && p.base.Down() == nil:
@@ -185,7 +202,7 @@ func (b *heartbeater) checkPeer(l *loop, p *Peer) {
 	case p.stalled(b.now):
 		l.m.log.Warn("the link to a rank passes heartbeats but no data; check that the MTU is the same along its path", "peer", p.name, "at", p.address.TCP)
 	case p.mute(b.now):
-		b.silent.add(p.name, b.now, l.m.cfg.HeartbeatEvery)
+		b.silent.add(p.name, b.now, p.beats.in)
 	default:
 		b.next = min(b.next, p.heard+p.limit+1) // wake when the limit expires, even between two rounds
 		return

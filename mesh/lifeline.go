@@ -61,7 +61,7 @@ func (l *loop) maintainLifeline(p *Peer, now time.Duration) {
 		s.close()
 		return
 	}
-	quiet := now-p.data > 5*cfg.HeartbeatEvery/2 || p.periods > 0
+	quiet := now-p.data > 5*p.beats.in/2 || p.periods > 0
 	switch {
 	case p.starved():
 		s.send(lifelineStalled)

@@ -37,6 +37,7 @@ func (l *loop) attach(p *Peer, fds []int, pipe *rdmapipe.Pipe, peerHas, gen uint
 	}
 	p.cancelReplacement()
 	p.dialer.Store(dialler)
+	p.beats = beatsWith(&l.m.cfg, p.address)
 	l.setRail(p, rail)
 	p.attachedAt = l.m.Now()
 	if p.ended.Load() {
@@ -52,9 +53,10 @@ func (l *loop) attach(p *Peer, fds []int, pipe *rdmapipe.Pipe, peerHas, gen uint
 		p.liveness = liveness{limit: l.m.cfg.HeartbeatLimit, heard: p.attachedAt, data: p.attachedAt}
 		if p.mem != nil {
 			l.startWatch(p)
+			l.dumps.start(l)
 		} else {
 			l.remotePeers = append(l.remotePeers, p)
-			l.heartbeat.start(l)
+			l.heartbeat.start(l, p)
 		}
 		if !p.useShm {
 			l.setDataPeers(append(slices.Clip(l.dataPeers), p))

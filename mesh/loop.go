@@ -53,6 +53,7 @@ type loop struct {
 	spareBacklogs []*Peer          // swapped with backlogs, to avoid allocations
 	tick          time.Duration
 	heartbeat     heartbeater
+	dumps         dumpWatch
 	ended         bool
 	spareTodo     []func() // swapped with todo, to avoid allocations
 }
@@ -236,6 +237,7 @@ func (l *loop) iterate() {
 		}
 	}
 	l.heartbeat.run(l)
+	l.dumps.run(l)
 	if !l.ended {
 		l.tick = l.h.Tick(l.m.Now())
 	}
@@ -256,8 +258,10 @@ func (l *loop) runTodo() {
 // timeout returns how long the loop may sleep. A negative value means no limit.
 func (l *loop) timeout() time.Duration {
 	next := l.tick
-	if b := l.heartbeat.next; b > 0 && (next == 0 || b < next) {
-		next = b
+	for _, at := range [...]time.Duration{l.heartbeat.next, l.dumps.next} {
+		if at > 0 && (next == 0 || at < next) {
+			next = at
+		}
 	}
 	d := time.Duration(-1)
 	if next > 0 {

@@ -173,6 +173,7 @@ func Open(ctx context.Context, cfg Config) (_ *Mesh, err error) {
 	m.addr = (&Address{
 		Cores: host.Cores(), Costs: measured, RDMA: rdma, ForcesRDMA: cfg.Links == "rdma",
 		Major: wire.Major, Minor: wire.Minor, Nonce: m.nonce, Name: cfg.Name, Host: m.hostID, BootID: m.id.BootID,
+		HeartbeatEvery: m.cfg.HeartbeatEvery, HeartbeatLimit: m.cfg.HeartbeatLimit,
 		Hostname: m.id.Hostname, PID: m.id.PID, StartTime: m.id.StartTime, NetNS: m.id.NetNS, PidNS: m.id.PidNS,
 		Unix: at.Unix, TCP: at.TCP, OnlyTCP: m.onlyTCP, NoChecksum: cfg.NoChecksum,
 	}).encode()

@@ -52,6 +52,7 @@ type Peer struct {
 
 	// loop.runMu guards the fields in this block.
 	liveness
+	beats       beats
 	lifelines   lifelines
 	bytesIn     int64 // the link's count of received bytes at the last poll
 	sentAtBeat  int64 // the link's count of sent bytes at the last round of heartbeats

@@ -150,7 +150,7 @@ func (l *loop) setRail(p *Peer, c *railConn) {
 	}
 	if c != nil {
 		r.worked = true
-		l.heartbeat.start(l) // start heartbeats even for a peer on this host, because their rounds also check the rail
+		l.heartbeat.start(l, p) // start heartbeats even for a peer on this host, because their rounds also check the rail
 	}
 }
 

@@ -100,14 +100,14 @@ const minRailStall = 500 * time.Millisecond
 // checkRail moves a link off its rail if a send has made no progress for too long: half of the heartbeat limit, but at least the adapter's
 // default timeout. It runs with each round of heartbeats, and reports whether the link is on a rail.
 func (l *loop) checkRail(p *Peer) bool {
-	c, cfg := p.rail.conn.Load(), &l.m.cfg
+	c := p.rail.conn.Load()
 	if c == nil {
 		return false
 	}
 	if p.link == p.base { // with Config.Wrap, the wrapper must control which heartbeats arrive, so the socket must not bypass it
 		c.sendHeartbeat()
 	}
-	if c.Check(int(max(cfg.HeartbeatLimit/2, minRailStall) / cfg.HeartbeatEvery)) {
+	if c.Check(int(max(p.beats.limit/2, minRailStall) / p.beats.out)) {
 		p.requestPoll()
 	}
 	return true

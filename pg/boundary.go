@@ -136,7 +136,7 @@ func (w *World) waitInBoundary(ctx context.Context, n uint64, attach func() []by
 		begin := w.proc.ground.Now()
 		if waited.read(begin) >= due {
 			w.boundaryOverdue(n * min(hold, 1))
-			due = waited.read(begin) + overdueInterval
+			due = waited.read(begin) + w.proc.overduePause(waited.read(begin)-w.opts.Timeout)
 		}
 		w.gate.beginWait()
 		w.proc.obs.card.Held(n, since)

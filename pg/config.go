@@ -195,7 +195,7 @@ func (c *Config) setDefaults() error {
 		c.HeartbeatLimit = time.Second
 	}
 	if c.HeartbeatEvery == 0 {
-		c.HeartbeatEvery = c.HeartbeatLimit / 10
+		c.HeartbeatEvery = min(c.HeartbeatLimit/10, 5*time.Second)
 	}
 	c.QuorumTimeout = min(max(cmp.Or(c.QuorumTimeout, 30*time.Second), time.Millisecond), 24*time.Hour)
 	if c.Operations == 0 {

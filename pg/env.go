@@ -64,7 +64,9 @@ func Settings(rank int) (Config, error) {
 	cfg.Listen, _ = knob.SocketIfname.Get()
 	cfg.SocketDir, _ = knob.SocketDir.Get()
 	cfg.Witness, _ = knob.Witness.Get()
-	cfg.HeartbeatEvery, _ = knob.Heartbeat.Get()
+	if every, isSet, _ := knob.Heartbeat.Lookup(); isSet {
+		cfg.HeartbeatEvery = every
+	}
 	cfg.HeartbeatLimit, _ = knob.HeartbeatLimit.Get()
 	cfg.MinSize, _ = knob.MinSize.Get()
 	cfg.QuorumTimeout, _ = knob.QuorumTimeout.Get()

@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"sync/atomic"
+	"time"
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/collectives/plan"
@@ -70,6 +71,7 @@ func newGroup(w *World, id uint64, ranks []int, opts Options, epoch, done uint64
 		MaxExchange: opts.SlotBytes,
 		Regions:     w.proc.regions(), InlineBytes: w.proc.inlineBytes(), PushBytes: w.proc.inlineBytes(),
 		Retain: w.proc.cfg.Retain, Plan: opts.Plan, AnyOrder: opts.AnyOrder, Log: w.proc.log,
+		AskAfter: max(w.proc.cfg.HeartbeatLimit, 200*time.Millisecond),
 	}, epoch, done, members)
 	if err != nil {
 		return nil, err

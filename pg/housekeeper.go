@@ -16,6 +16,7 @@ type housekeeper struct {
 	proc   *process
 	groups *groupDirectory
 	router *router
+	names  *registry
 
 	ackTimer   ackTimer
 	tidyTimer  tidyTimer
@@ -39,6 +40,7 @@ func (k *housekeeper) run(now time.Duration) (next time.Duration) {
 		for _, g := range k.groups.all() {
 			g.messages.box.Retry()
 		}
+		k.names.flush()
 		k.retryTimer.restartIfRequested(now)
 	}
 	if k.unmapTimer.due(now) {

@@ -23,13 +23,15 @@ type joiner struct {
 	me         fault.Member // how it introduces itself
 	mayReplace bool         // it may take the rank of a live member (Config.Rejoin)
 	answers    *answers
+	delays     int           // how often a member has told it to wait
+	limit      time.Duration // the shortest heartbeat limit that it knows of
 
 	delayed, warnedOfLink bool // each of these warnings is logged once
 }
 
 // newJoiner starts collecting the members' messages. The caller sets me.
 func newJoiner(proc *process, mayReplace bool) *joiner {
-	j := &joiner{proc: proc, mayReplace: mayReplace, answers: &answers{}}
+	j := &joiner{proc: proc, mayReplace: mayReplace, answers: &answers{}, limit: proc.cfg.HeartbeatLimit}
 	proc.agent.Asking(func(from mesh.Nonce, m fault.Msg) { j.answers.put(answer{from, m}) })
 	return j
 }
@@ -46,8 +48,23 @@ func (j *joiner) nextAnswer(ctx context.Context, until time.Duration) (x answer,
 	}
 }
 
-// askEvery is how often a joiner repeats its request.
+// askEvery is how soon a joiner repeats its request at first. A member drops it when the view changes, and forgets it
+// after its heartbeat limit.
 const askEvery = 50 * time.Millisecond
+
+// pause returns how long to wait after so many requests without an answer. It grows only if the limits have been raised.
+func (j *joiner) pause(unanswered int) time.Duration {
+	return max(askEvery, min(askEvery<<min(2*unanswered, 20), (j.limit-time.Second)/5))
+}
+
+// learnLimits lowers j.limit to those of some members.
+func (j *joiner) learnLimits(ms []fault.Member) {
+	for _, m := range ms {
+		if a, err := mesh.ParseAddr(m.Addr); err == nil {
+			j.limit = min(j.limit, a.HeartbeatLimit)
+		}
+	}
+}
 
 type refused struct{ why string }
 
@@ -58,23 +75,23 @@ func (r *refused) Error() string { return "refused: " + r.why }
 // goes to any member whose view is known to include this process.
 func (j *joiner) requestAdmission(ctx context.Context, p Peer) (*fault.Welcome, error) {
 	epoch := uint64(0)
-	silent := 0
+	silent, waited, patience := 0, time.Duration(0), 10*max(time.Second, j.limit)
 	for {
 		j.proc.agent.SendTo(p.Nonce(), fault.Join{Member: j.me, Epoch: epoch})
 		if n := j.answers.knownMember(); silent > 0 && n != (mesh.Nonce{}) && n != p.Nonce() {
 			j.proc.agent.SendTo(n, fault.Join{Member: j.me, Epoch: epoch})
 		}
-		a, ok := j.nextAnswer(ctx, j.proc.ground.Now()+askEvery)
+		a, ok := j.nextAnswer(ctx, j.proc.ground.Now()+j.pause(silent))
 		if err := ctx.Err(); err != nil {
 			return nil, err
 		}
 		if !ok {
-			silent++
+			silent, waited = silent+1, waited+j.pause(silent)
 			if silent > 1 && (p.Dead() || p.Silent()) {
 				return nil, fmt.Errorf("%s does not respond", p.Name())
 			}
-			if silent > 200 {
-				return nil, fmt.Errorf("%s has not admitted this process in 10 s: do the members call Boundary?", p.Name())
+			if waited > patience {
+				return nil, fmt.Errorf("%s has not admitted this process in %.0f s: do the members call Boundary?", p.Name(), patience.Seconds())
 			}
 			continue
 		}
@@ -91,6 +108,7 @@ func (j *joiner) requestAdmission(ctx context.Context, p Peer) (*fault.Welcome, 
 				return nil, fmt.Errorf("%s: %w", p.Name(), errs.ErrNotMember)
 			}
 		case fault.Stale:
+			j.learnLimits(m.View.Members)
 			if err := j.proc.link(ctx, m.View.Members); err != nil {
 				return nil, fmt.Errorf("connecting to the members of epoch %d: %w", m.View.Epoch, err)
 			}
@@ -115,7 +133,8 @@ func (j *joiner) waitOutDelay(ctx context.Context, why string) {
 		j.delayed = true
 		j.proc.log.Warn(why)
 	}
-	j.proc.ground.Await(ctx, askEvery)
+	j.proc.ground.Await(ctx, j.pause(j.delays))
+	j.delays++
 }
 
 // echoer is a Peer whose link can be tested with large frames.
@@ -219,7 +238,7 @@ func (j *joiner) askOptions(ctx context.Context, m *fault.Welcome, opts map[uint
 				j.proc.agent.SendTo(x.Nonce, fault.Join{Member: j.me, Epoch: m.View.Epoch})
 			}
 		}
-		for until := j.proc.ground.Now() + askEvery; len(ask) > 0; {
+		for until := j.proc.ground.Now() + j.pause(n); len(ask) > 0; {
 			a, ok := j.nextAnswer(ctx, until)
 			if err := ctx.Err(); err != nil {
 				return err

@@ -134,7 +134,7 @@ func (t *laneTable) watch(now time.Duration) {
 		}
 		l.owner.quitting.onWait()
 		overdue := l.waited.read(now) >= p.Timeout && !t.proc.loads.excuses(now, p.Timeout)
-		if overdue && now-l.reportedAt >= overdueInterval {
+		if overdue && now-l.reportedAt >= t.proc.overduePause(l.waited.read(now)-p.Timeout) {
 			l.reportedAt = now
 			t.proc.agent.Step(fault.Overdue{Group: l.id, Seq: p.Arrived, Missing: p.Missing})
 		}

@@ -94,7 +94,7 @@ type leaveWait struct {
 // one that does not respond counts as late.
 func (l *leaveWait) check(g *Group) {
 	waited := l.waited.read(g.proc.ground.Now())
-	if waited < g.opts.Timeout || waited-l.reportedAt < overdueInterval {
+	if waited < g.opts.Timeout || waited-l.reportedAt < g.proc.overduePause(l.reportedAt-g.opts.Timeout) {
 		return
 	}
 	l.reportedAt = waited

@@ -3,6 +3,7 @@ package pg
 import (
 	"log/slog"
 	"sync/atomic"
+	"time"
 
 	"github.com/serry-project/serry/fault"
 	"github.com/serry-project/serry/fault/agent"
@@ -97,6 +98,12 @@ func (p *process) guard() {
 		p.end(e)
 		panic(e)
 	}
+}
+
+// overduePause returns how long to wait before an operation that has been overdue for so long is reported again. Each
+// report makes the ranks ask each other what they wait for.
+func (p *process) overduePause(overdue time.Duration) time.Duration {
+	return max(overdueInterval, min(overdue, p.cfg.HeartbeatLimit/5))
 }
 
 // canSpin reports whether this host has a core for each of its ranks.

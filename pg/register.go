@@ -37,10 +37,19 @@ type registry struct {
 	views *viewHistory
 	peers *peerTable
 
-	held map[registerKey]register // the registers; they belong to the event loop
+	retry func() // has flush called soon
+
+	// These belong to the event loop.
+	held   map[registerKey]register
+	unsent []unsentFrame // offers and answers that a link has refused. A link loses nothing that it has accepted
 
 	mu     sync.Mutex
 	offers []*offer // unanswered, oldest first; guarded by mu
+}
+
+type unsentFrame struct {
+	to    fault.ID
+	frame device.Frame
 }
 
 // registerKey identifies one use of a name. It leaves out the ranks, so that a member that passes different ones detects the mismatch.
@@ -117,7 +126,8 @@ func (r *registry) offer(ctx context.Context, key registerKey, to []int, x regis
 		}
 	})
 	end := max(due, waited.read(r.proc.ground.Now())) + evictionHeartbeats*max(r.proc.cfg.HeartbeatLimit, 2*overdueInterval)
-	for again := false; !isClosed(o.answered); again = true { // resend, since a link may have been full
+	var reportedAt time.Duration
+	for again := false; !isClosed(o.answered); again = true {
 		err, now := cmp.Or(r.proc.overErr(), ctx.Err()), waited.read(r.proc.ground.Now())
 		if err == nil && now > end {
 			err = fmt.Errorf("it is a member, but does not respond: %w", context.DeadlineExceeded)
@@ -125,15 +135,19 @@ func (r *registry) offer(ctx context.Context, key registerKey, to []int, x regis
 		if err != nil {
 			return nil, fmt.Errorf("waiting for %s: %w", slots.Ranks(r.wait(o).Missing.Slots()), err)
 		}
-		late := again && now >= due
-		r.proc.agent.Do(func() { r.sendOffer(o, late) })
+		if !again {
+			r.proc.agent.Do(func() { r.sendOffer(o) })
+		} else if now >= due && r.proc.overduePause(now-due) <= now-reportedAt {
+			reportedAt = now
+			r.proc.agent.Do(func() { r.reportLate(o) })
+		}
 		r.proc.ground.Await(ctx, overdueInterval, o.answered, r.proc.life.ended())
 	}
 	return o, nil
 }
 
 // sendOffer sends an offer to the current members of its ranks. It runs on the event loop, so the view cannot change meanwhile.
-func (r *registry) sendOffer(o *offer, late bool) {
+func (r *registry) sendOffer(o *offer) {
 	vacant := r.wait(o).Missing
 	for _, m := range r.views.current().Members {
 		if vacant.Has(m.Slot) {
@@ -142,7 +156,10 @@ func (r *registry) sendOffer(o *offer, late bool) {
 		}
 	}
 	r.update(func(o *offer) { o.pending = o.pending.Minus(vacant) })
-	if x := r.wait(o); late && !x.Missing.Empty() {
+}
+
+func (r *registry) reportLate(o *offer) {
+	if x := r.wait(o); !x.Missing.Empty() {
 		r.proc.agent.Step(x)
 	}
 }
@@ -160,8 +177,33 @@ func (r *registry) send(to fault.ID, key registerKey, flags uint8, x register) {
 	f.Length, f.Total = uint32(len(x.value)), uint64(len(x.value))
 	if to.Slot == r.proc.rank {
 		r.onFrame(to, &f)
-	} else if p := r.peers.get(to); p != nil {
-		_ = p.Send(&f) // offer resends after an error
+	} else {
+		r.deliver(to, &f)
+	}
+}
+
+// deliver sends a frame now or later, unless its receiver has been evicted.
+func (r *registry) deliver(to fault.ID, f *device.Frame) {
+	p := r.peers.get(to)
+	if p != nil && !errors.Is(p.Send(f), device.ErrFull) {
+		return
+	}
+	if r.has(to) {
+		r.unsent = append(r.unsent, unsentFrame{to, *f})
+		r.retry()
+	}
+}
+
+func (r *registry) has(id fault.ID) bool {
+	return slices.ContainsFunc(r.views.current().Members, func(m fault.Member) bool { return m.ID == id })
+}
+
+// flush tries the unsent frames again. It runs on the event loop.
+func (r *registry) flush() {
+	frames := r.unsent
+	r.unsent = nil
+	for i := range frames {
+		r.deliver(frames[i].to, &frames[i].frame)
 	}
 }
 

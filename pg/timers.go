@@ -8,7 +8,6 @@ import (
 )
 
 const (
-	ackDelay   = 10 * time.Millisecond
 	tidyEvery  = 250 * time.Millisecond
 	retryEvery = time.Millisecond
 )
@@ -34,6 +33,7 @@ func (t *loopTimer) due(now time.Duration) bool {
 // stays set while the timer runs, so only the first operation after an idle time wakes the loop.
 type ackTimer struct {
 	loopTimer
+	delay     time.Duration // a hundredth of the heartbeat limit, so that operations share a round also where all is slow
 	requested atomic.Bool
 	round     uint64 // counts the rounds over all groups and their members
 	turn      int    // how many turns the present round has taken; 0: none is under way
@@ -42,14 +42,14 @@ type ackTimer struct {
 
 // afterTurn sets the timer for the next turn of this round, or for the next round if one is needed.
 func (t *ackTimer) afterTurn(now time.Duration, unfinished bool) {
-	const between = ackDelay / collectives.AckTurns
+	between := t.delay / collectives.AckTurns
 	if unfinished {
 		t.turn++
-		t.restart(now - ackDelay + between)
+		t.restart(now - t.delay + between)
 		return
 	}
 	if t.more {
-		t.restart(now - min(time.Duration(t.turn)*between, ackDelay-between))
+		t.restart(now - min(time.Duration(t.turn)*between, t.delay-between))
 	}
 	t.turn = 0
 }
@@ -58,7 +58,7 @@ func (t *ackTimer) afterTurn(now time.Duration, unfinished bool) {
 func (t *ackTimer) request() bool { return !t.requested.Swap(true) }
 
 func (t *ackTimer) restart(now time.Duration) {
-	t.at = now + ackDelay
+	t.at = now + t.delay
 	t.requested.Store(true)
 }
 

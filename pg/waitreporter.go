@@ -112,7 +112,7 @@ func (r *waitReporter) reportOverdue(now time.Duration, w *Work) {
 	if h.started == 0 || r.queue.head().op.AwaitsStream() {
 		h.started = now
 	}
-	if now-h.started < h.op.Deadline || now-r.overdueAt < overdueInterval {
+	if now-h.started < h.op.Deadline || now-r.overdueAt < r.proc.overduePause(r.overdueAt-h.started-h.op.Deadline) {
 		return
 	}
 	r.overdueAt = now

@@ -2,6 +2,7 @@ package pg
 
 import (
 	"sync"
+	"time"
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/fault"
@@ -57,8 +58,9 @@ func newWorld(cfg Config, eventCapacity int) *World {
 	w.reports.world = &w.reports
 	w.peers = peerTable{proc: &w.proc, links: map[fault.ID]Peer{}}
 	w.router = router{proc: &w.proc, views: &w.views}
-	w.keeper = housekeeper{proc: &w.proc, groups: w.groups, router: &w.router}
-	w.registers = registry{proc: &w.proc, views: &w.views, peers: &w.peers}
+	w.keeper = housekeeper{proc: &w.proc, groups: w.groups, router: &w.router, names: &w.registers}
+	w.keeper.ackTimer.delay = min(max(cfg.HeartbeatLimit/100, 10*time.Millisecond), time.Second)
+	w.registers = registry{proc: &w.proc, views: &w.views, peers: &w.peers, retry: w.keeper.requestRetry}
 	return w
 }
 

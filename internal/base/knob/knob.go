@@ -153,9 +153,9 @@ func Check() []error {
 
 // together returns errors for values that are valid alone, but conflict with each other.
 func together() []error {
-	every, err := Heartbeat.Get()
+	every, everySet, err := Heartbeat.Lookup()
 	limit, limitSet, err2 := HeartbeatLimit.Lookup()
-	if err != nil || err2 != nil || limit >= 2*every {
+	if invalid := err != nil || err2 != nil; invalid || !everySet || limit >= 2*every {
 		return nil
 	}
 	e := &Error{HeartbeatLimit.name, limit.String(), fmt.Sprintf("at least twice %s, which is %v", Heartbeat.name, every)}

@@ -79,7 +79,7 @@ func (c *Client) Close() {
 func (c *Client) run(stopped <-chan struct{}) {
 	defer bug.Caught()
 	defer close(c.done)
-	var conn net.Conn // opened when there first is a member on another host
+	var conn net.Conn // opened when there first is another member
 	var err error
 	for err == nil {
 		select {
@@ -121,12 +121,12 @@ func (c *Client) contactsOf(members []fault.Member) contacts {
 	list, key := c.self, c.key()
 	list.Key = key[:]
 	for _, m := range members {
-		if m.Host == c.host {
+		if m.Nonce == c.self.Self {
 			continue
 		}
 		a, err := mesh.ParseAddr(m.Addr)
 		if err == nil && len(a.TCP) > 0 {
-			list.Members = append(list.Members, contact{m.Nonce, a.TCP[0]})
+			list.Members = append(list.Members, contact{m.Nonce, a.TCP[0], m.Host == c.host})
 		}
 	}
 	return list

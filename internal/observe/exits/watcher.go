@@ -1,9 +1,11 @@
 // Package exits lets a launcher tell other hosts at once that one of its ranks has exited. Without it, the death of a host's only
 // rank is noticed only after the heartbeat limit.
 //
-// A rank keeps a connection to its launcher's Unix socket, and sends the members on other hosts with each view. The kernel closes
+// A rank keeps a connection to its launcher's Unix socket, and sends the other members with each view. The kernel closes
 // that connection when the process ends, wherever it is among the launcher's descendants. The launcher then reports the exit to the
 // members of the last list. A report that is lost only costs time.
+//
+// The launcher also reports a rank that dumps core. It tells this host's members too, which may not see that process.
 package exits
 
 import (
@@ -16,9 +18,11 @@ import (
 	"net"
 	"runtime"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/coredump"
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/mesh"
@@ -32,15 +36,17 @@ type contacts struct {
 	Members []contact // lowest rank first, since that one coordinates the view change
 }
 
-// contact is the identity and address of a member on another host.
+// contact is the identity and address of another member.
 type contact struct {
 	Nonce mesh.Nonce
 	TCP   string
+	Local bool // the kernel tells it of an exit
 }
 
 const (
 	reportTimeout = time.Second // after this time the members have noticed the missing heartbeats anyway
 	reportsAtOnce = 32
+	dumpPoll      = 250 * time.Millisecond
 )
 
 // Watcher receives the ranks' lists in the launcher, and reports their exits.
@@ -114,36 +120,70 @@ func (w *Watcher) accept() {
 // follow reads one rank's lists until its connection ends.
 func (w *Watcher) follow(c net.Conn) {
 	defer c.Close()
-	_, err := peernet.PeerPID(c)
+	pid, err := peernet.PeerPID(c)
 	if err != nil { // the peer belongs to another user
 		return
 	}
 	// The launcher exits right after its last rank. Keep reading briefly after Close, so that this rank's exit is not missed.
 	defer context.AfterFunc(w.ctx, func() { _ = c.SetReadDeadline(time.Now().Add(100 * time.Millisecond)) })()
-	var last contacts
+	var last atomic.Pointer[contacts]
+	last.Store(&contacts{})
+	ended := make(chan struct{})
+	defer close(ended)
+	w.tasks.Go(func() {
+		defer bug.Caught()
+		if awaitCoreDump(pid, ended) {
+			w.report(last.Load(), true)
+		}
+	})
 	for d := json.NewDecoder(c); err == nil; {
 		var next contacts
 		err = d.Decode(&next)
 		if err == nil {
-			last = next
+			last.Store(&next)
 		}
 	}
 	if err == io.EOF || err == io.ErrUnexpectedEOF {
-		w.report(&last)
+		w.report(last.Load(), false)
 	}
 }
 
-func (w *Watcher) report(c *contacts) {
+// awaitCoreDump reports whether a process has begun to dump core before ended is closed.
+func awaitCoreDump(pid int, ended <-chan struct{}) bool {
+	for wait := dumpPoll; ; {
+		select {
+		case <-ended:
+			return false
+		case <-time.After(wait):
+		}
+		if !coredump.InProgress(pid) {
+			wait = dumpPoll
+		} else if wait == coredump.Settle {
+			return true
+		} else {
+			wait = coredump.Settle
+		}
+	}
+}
+
+func (w *Watcher) report(c *contacts, dumps bool) {
+	send := mesh.ReportExit
+	if dumps {
+		send = mesh.ReportCoreDump
+	}
 	ctx, cancel := context.WithTimeout(context.Background(), reportTimeout)
 	defer cancel()
 	var reports sync.WaitGroup
 	room := make(chan struct{}, reportsAtOnce)
 	for _, m := range c.Members {
+		if m.Local && !dumps {
+			continue
+		}
 		room <- struct{}{}
 		reports.Go(func() {
 			defer bug.Caught()
 			defer func() { <-room }()
-			err := mesh.ReportExit(ctx, mesh.Question{World: c.World, Key: c.Key, Nonce: m.Nonce, TCP: m.TCP}, c.Self)
+			err := send(ctx, mesh.Question{World: c.World, Key: c.Key, Nonce: m.Nonce, TCP: m.TCP}, c.Self)
 			if err != nil {
 				w.log.Debug("cannot report a rank's exit", "to", m.TCP, "err", err)
 			}

@@ -42,7 +42,7 @@ func (t *Target) Warn(ctx context.Context, rank int, log *slog.Logger) (done fun
 		} else if len(missing) > 1 || missing[0] != rank {
 			log.Warn(fmt.Sprintf("waiting for %s to join (%v elapsed)", slots.Ranks(missing), after), "missing_ranks", missing)
 		} else {
-			log.Warn("all ranks have registered, but are not connected to each other yet; check the firewall and SERRY_SOCKET_IFNAME", details...)
+			log.Warn("all ranks have registered, but are not connected to each other yet; if that lasts, check the firewall and SERRY_SOCKET_IFNAME", details...)
 		}
 	})
 }

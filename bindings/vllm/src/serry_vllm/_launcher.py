@@ -17,6 +17,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO, Any
 
+from _serry_plugin import dumps
+
 from . import _check, _ports, _watch
 from ._plan import GIB, LONGEST_START, Refused, WrongArguments
 from ._proxy import Proxy, answers
@@ -223,7 +225,7 @@ class Launcher:
         self._publish()
         for rank in ranks:
             why = _watch.hang(rank, coverage, time.monotonic(), s.rank_timeout, s.start_timeout, loaded)
-            if why and not rank.killed:
+            if why and not rank.killed and not dumps.in_progress(rank.pid):  # a kill would cut the core file short
                 rank.killed = True
                 self._kill(rank, why)
             elif rank.answered is not None and not rank.ready:

@@ -21,6 +21,8 @@ var Slips = []Mutation{
 	when("a cancellation fails a subgroup at once", "P13", "pg/interrupt.go", "&& isCancellation(err)", "&& !"),
 	when("a cancellation fails a buffer at once", "P13", "ep/groups.go", "if interrupted", "&& !"),
 	when("a panic fails the step", "P13", "ep/interrupt.go", "bug.Panicking()", "&& !"),
+	when("a ballot is repeated on a timer", "P15", "fault/proposer.go", "if p.now < a.resendAt", "&& !"),
+	when("a slow operation asks again and again", "P15", "collectives/ask.go", "if now < o.askAt", "&& !"),
 	{
 		Name: "a mismatch evicts the rank that finds it", Property: "P14", File: "fault/judge.go",
 		Old: "	if !j.groups.hasFailed(group) {\n",

@@ -94,6 +94,7 @@ type Coverage struct {
 	Faults     int // faults after the world had formed; Restart, Replay, Skew, Join, OnRail and RailFails do not count
 
 	LaneOperations int // dispatches and combines that the GPUs of survivors have decided
+	SlowPairs      int // pairs of a fast and a slow world whose frames were compared
 }
 
 func (w *World) count(k Kind) {
@@ -187,7 +188,7 @@ func (w *World) victim() *proc {
 	if len(ps) < 2 {
 		return nil
 	}
-	return ps[w.rnd.IntN(len(ps))]
+	return ps[w.fate.IntN(len(ps))]
 }
 
 func (w *World) recordFault(p *proc, what history.FaultKind, d time.Duration, mayEvict bool) {
@@ -195,7 +196,7 @@ func (w *World) recordFault(p *proc, what history.FaultKind, d time.Duration, ma
 	if d > 0 {
 		x.Until = int64(w.now + d)
 	}
-	w.injected = append(w.injected, x)
+	w.injected, w.story = append(w.injected, x), wire.Hash(w.story, uint64(p.pid)<<32|uint64(w.front))
 }
 
 // kill simulates SIGKILL. A replacement may follow.
@@ -206,7 +207,7 @@ func (w *World) kill(p *proc, k Kind) {
 	w.count(k)
 	w.tracef("-- kill %v: %v", p, k)
 	w.recordFault(p, history.Kill, 0, true)
-	if w.chance(0.6) {
+	if w.fate.Float64() < 0.6 {
 		w.restart(p, w.between(500*time.Microsecond, 150*time.Millisecond))
 	}
 	w.crash(p, 0)
@@ -471,7 +472,7 @@ func (w *World) crashesAtAccess(p *proc) bool {
 	w.count(CrashAccess)
 	w.tracef("-- %v dies at an access to memory", p)
 	w.recordFault(p, history.Kill, 0, true)
-	if w.chance(0.6) {
+	if w.fate.Float64() < 0.6 {
 		w.restart(p, w.between(500*time.Microsecond, 150*time.Millisecond))
 	}
 	return true
@@ -480,6 +481,7 @@ func (w *World) crashesAtAccess(p *proc) bool {
 // sending is called before each frame is sent. It kills the sender if a crash is planned at this message.
 func (w *World) sending(x *peer, f *device.Frame) {
 	w.traceMessage(x, f)
+	w.frames[uint8(f.Kind)]++
 	if f.Kind >= wire.KindData {
 		w.dataFrames++
 	}

@@ -23,7 +23,7 @@ func (w *World) draw(n, of int) (s []int) {
 func (w *World) plan() {
 	mode := func() pg.Mode { return pg.Mode(w.rnd.IntN(2)) }
 	opts := func() pg.Options {
-		o := pg.Options{Mode: mode(), Timeout: w.limits.op, SlotBytes: slotBytes * w.scale(), Depth: 1 + w.rnd.IntN(4)}
+		o := pg.Options{Mode: mode(), Timeout: w.limits.op * w.pace.factor(), SlotBytes: slotBytes * w.scale(), Depth: 1 + w.rnd.IntN(4)}
 		if w.chance(0.6) { // force one of the plans that keep the order of summation
 			o.Plan = plan.ID(w.rnd.IntN(int(plan.Rabenseifner)))
 		}
@@ -38,7 +38,7 @@ func (w *World) plan() {
 		w.kinds = append(w.kinds, opts())
 		w.steps = append(w.steps, step{op: history.Sub, group: parent, child: len(w.kinds) - 1, slots: w.draw(min(k, of), of), opts: w.kinds[len(w.kinds)-1]})
 	}
-	w.kinds = append(w.kinds, pg.Options{Mode: mode(), Timeout: w.limits.op, SlotBytes: slotBytes * w.scale(), Depth: 1 + w.rnd.IntN(4)})
+	w.kinds = append(w.kinds, pg.Options{Mode: mode(), Timeout: w.limits.op * w.pace.factor(), SlotBytes: slotBytes * w.scale(), Depth: 1 + w.rnd.IntN(4)})
 	for range 1 + w.rnd.IntN(2) {
 		sub(0)
 	}

@@ -18,6 +18,8 @@ type Options struct {
 	Faults       int    // the number of faults in each world (default: 3 to 5)
 	Kinds        []Kind // the allowed kinds of faults (default: all)
 	Without      []int  // indexes of planned faults that are skipped
+
+	pace pace
 }
 
 // Result is the outcome of one world. It does not refer to the world's memory, which is reused.
@@ -54,6 +56,7 @@ func (r *Runner) Run(seed uint64, o Options) *Result {
 		x.Faults = w.faultPlan()
 	}
 	r.pool.giveBack(w)
+	r.runPair(x, o)
 	return x
 }
 
@@ -147,7 +150,7 @@ func (w *World) check(c *history.Checker) {
 	}
 	w.checkOutages()
 	w.checkLanes()
-	if w.Coverage.short() && w.alive() {
+	if w.pace == drawn && w.Coverage.short() && w.alive() {
 		w.violate("P5", "the world ends too early, and somebody is left: %+v", w.Coverage)
 	}
 }

@@ -49,6 +49,10 @@ type World struct {
 	witness *register // nil: there is none
 	outages *outages  // nil: its ranks do not wait for a quorum
 	limits  limits
+	pace    pace
+	fate    *rand.Rand // see drawFate
+	frames  frameCounts
+	story   uint64 // a hash of which process each fault has hit, and at which step
 
 	sleepers   []*thread
 	accesses   uint64
@@ -127,6 +131,8 @@ func newWorld(seed uint64, o *Options, pl *pool) *World {
 		pool: pl, oneSided: drawOneSided(seed)}
 	w.q, pl.queue = pl.queue, nil
 	w.rnd, w.limit = rand.New(rand.NewPCG(seed, 0x5e44)), endOfTime
+	w.pace, w.frames = o.pace, frameCounts{}
+	w.fate = w.drawFate()
 	switch x := w.rnd.Float64(); {
 	case o.Ranks > 0:
 		w.size = o.Ranks
@@ -161,6 +167,10 @@ func newWorld(seed uint64, o *Options, pl *pool) *World {
 		// Larger than a staging buffer, so they go in chunks.
 		w.frameBytes, w.large, w.largeShare, w.away = 256<<10, 1100+w.rnd.IntN(1500), 0.2, 20*time.Millisecond
 	}
+	if w.pace == slowNetwork {
+		w.away /= slowFactor
+	}
+	w.most *= int(w.pace.factor())
 	if w.scale() > 1 {
 		w.frameBytes = 40 << 10 // two of the largest inline frames: 256 ranks have 65,000 of these buffers
 	}
@@ -210,6 +220,7 @@ func (w *World) newProc(h *machine, slot int, rejoin bool) *proc {
 		p.rate = 0.8 + 0.4*w.rnd.Float64()
 		w.count(Skew)
 	}
+	p.rate *= float64(w.pace.factor())
 	le.PutUint64(p.nonce[:], uint64(p.pid)+1)
 	p.regions = devsim.NewRegistry(uint64(p.pid) + 1)
 	arena := arenaBytes * w.scale()
@@ -234,8 +245,8 @@ func (w *World) newProc(h *machine, slot int, rejoin bool) *proc {
 	opts := w.kinds[0]
 	var err error
 	p.seat, err = pg.Simulate(pg.Config{
-		Rank: slot, Size: w.size, Capacity: w.capacity, Rejoin: rejoin, Options: opts, Retain: w.retain, HeartbeatLimit: heartbeatLimit,
-		QuorumTimeout: w.limits.quorum, ArenaBytes: int64(arena), Log: w.logger(p),
+		Rank: slot, Size: w.size, Capacity: w.capacity, Rejoin: rejoin, Options: opts, Retain: w.retain, HeartbeatLimit: heartbeatLimit * w.pace.factor(),
+		QuorumTimeout: w.limits.quorum * w.pace.factor(), ArenaBytes: int64(arena), Log: w.logger(p),
 	}, p, p.words, [16]byte{1})
 	if err != nil {
 		panic(err)
@@ -406,6 +417,9 @@ func (w *World) progress(st *step, call uint64) {
 // injects another.
 func (w *World) enough() bool {
 	c := &w.Coverage
+	if w.pace != drawn { // both worlds of a pair get only the planned faults
+		return c.Operations >= leastOperations
+	}
 	if ps := w.members(); c.Faults < LeastFaults && w.running == 0 && len(ps) > 0 && !slices.ContainsFunc(w.faults, func(f *plannedFault) bool { return !f.done }) {
 		if len(ps) == 1 {
 			w.pause(ps[0], w.between(time.Millisecond, 80*time.Millisecond), PauseShort, false)
@@ -531,6 +545,9 @@ func (w *World) latency(p, q *proc) time.Duration {
 	d := p.host.delay + w.between(0, q.host.delay)
 	if w.rnd.Uint32()&31 == 0 {
 		d += w.between(0, 5*time.Millisecond)
+	}
+	if w.pace == slowHosts {
+		d /= slowFactor
 	}
 	return d + w.slow[[2]int{p.host.id, q.host.id}]
 }

@@ -16,7 +16,7 @@ import threading
 import time
 from typing import Any, NamedTuple
 
-from _serry_plugin import session, versions
+from _serry_plugin import dumps, session, versions
 from _serry_plugin.features import OFF
 from _serry_plugin.middleware import Headers, state_headers
 
@@ -35,6 +35,7 @@ class Beat(NamedTuple):
     updating: bool = False
     version: str = ""
     has_checkpoint: bool = True
+    pid: int = 0
 
 
 class Board:
@@ -47,7 +48,7 @@ class Board:
         draft, file = self._folder / f"{name}.new", self._folder / f"{name}.json"
         try:
             self._folder.mkdir(mode=0o700, exist_ok=True)
-            draft.write_text(json.dumps(beat))
+            draft.write_text(json.dumps(beat._replace(pid=os.getpid())))
             draft.replace(file)
         except OSError:  # the memory is full, and an old heartbeat would look like a hang
             with contextlib.suppress(OSError):
@@ -80,6 +81,8 @@ def _weights(manager: Any, schedulers: list[Beat]) -> Headers:
 def _state(manager: Any, schedulers: list[Beat]) -> Headers:
     now = time.monotonic()
     late = [beat for beat in schedulers + manager.serry_board.read("detokenizer") if now - beat.time > _LATE]
+    if late and any(map(dumps.in_progress, {os.getpid(), *(beat.pid for beat in late)})):
+        return state_headers(dumps.FOR_EVER, False, manager.gracefully_exit)
     if any(beat.paused for beat in schedulers) or any(beat.updating for beat in late):
         return state_headers(0, True, manager.gracefully_exit)
     stalled = max((now - beat.time for beat in late), default=0)

@@ -6,9 +6,11 @@ import asyncio
 import contextlib
 import functools
 import logging
+import os
 from collections.abc import Iterator
 from typing import Any
 
+from _serry_plugin import dumps
 from _serry_plugin.features import OFF
 from _serry_plugin.middleware import STALLED, Headers, state_headers
 from _serry_plugin.session import WEIGHTS
@@ -32,7 +34,7 @@ class Report:
     def __init__(self, llm: Any) -> None:
         self._llm = llm
         self._stalled: float | None = 0.0
-        self._paused = self._draining = False
+        self._paused = self._draining = self._dumps = False
         self._updates = 0  # requests in flight for which the engine may stand still
         self._weights = ""  # the name of their version, if the instance may be one of a pair
         self.waits = Waits(llm)
@@ -48,7 +50,7 @@ class Report:
         """Returns None if the engine is dead."""
         if self._stalled is None or self._llm.errored:
             return None
-        paused = self._paused or bool(self._updates and self._stalled)
+        paused = self._paused or bool(self._updates and self._stalled and not self._dumps)
         weights = [(WEIGHTS, self._weights.encode())] if self._weights else []
         return state_headers(0 if paused else self._stalled, paused, self._draining) + self._store() + weights
 
@@ -70,7 +72,7 @@ class Report:
         try:
             while True:
                 await self._call()
-                self._stalled = 0.0
+                self._stalled, self._dumps = 0.0, False
                 await asyncio.sleep(INTERVAL * (10 if self._draining else 1))  # vLLM then logs each call
         except Exception as error:  # the engine is dead
             logging.getLogger("vllm.serry").debug("no longer watching the engine's steps: %s", error)
@@ -91,6 +93,9 @@ class Report:
                 # Counting intervals leaves out the time for which this process itself could not read an answer.
                 if waited or self._may_have_requests():
                     self._stalled = waited = waited + INTERVAL
+                if waited < dumps.FOR_EVER and dumps.in_progress(os.getpid()):
+                    self._stalled = waited = dumps.FOR_EVER
+                    self._paused, self._dumps = False, True
         finally:
             call.cancel()
 
