@@ -70,8 +70,8 @@ func (o *outage) refusal() error {
 		return fmt.Errorf("%w: the remaining ranks have too few slots for the experts of a layer; replace the lost ranks",
 			ErrUnavailable)
 	case o.status.Missing > 0 && time.Since(o.progressAt) > o.timeout:
-		return fmt.Errorf("%w: %d, in all layers, have not been loaded again, and no load has succeeded for %v; "+
-			"the ranks' logs show any errors", ErrUnavailable, o.status.Missing, o.timeout)
+		return fmt.Errorf("%w: they have not been loaded again, and no load has succeeded for %v; "+
+			"the ranks' logs show any errors", ErrUnavailable, o.timeout)
 	}
 	return nil
 }

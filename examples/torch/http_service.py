@@ -10,6 +10,7 @@ import argparse
 import http.server
 import threading
 import time
+from datetime import timedelta
 
 import serry
 import torch.distributed as dist
@@ -23,6 +24,7 @@ args = parser.parse_args()
 tokenizer = AutoTokenizer.from_pretrained(args.model)
 with serry.transformers.own_experts():
     model = AutoModelForCausalLM.from_pretrained(args.model)
+serry.join(timeout=timedelta(minutes=2))  # for so long a rank that hangs holds up the others
 experts = serry.transformers.parallelize(model)
 
 

@@ -101,6 +101,7 @@ def does_other_things(rank, folder):
         time.sleep(0.1 * rank)
         assert total.item() == 3 and experts.mean(rank) == 1
         model.save_pretrained(folder / "all")
+        model.save_pretrained(folder / f"own{rank}")
         if rank == 1:
             model.save_pretrained(folder / "one")
             for _ in range(5):
@@ -123,13 +124,28 @@ def does_other_things(rank, folder):
         with pytest.raises(RuntimeError, match="no_grad"):
             model(inputs_embeds=torch.ones(1, 2, 32, requires_grad=True)).logits.sum().backward()
         answer()
-    for name in "all", "one":
+    for name in "all", "one", f"own{rank}":
         saved = peft.PeftModel.from_pretrained(moe_models.make("qwen3_moe"), folder / name)
         assert moe_models.generate(saved, 1, 3)[0] == moe_models.generate(model, 1, 3)[0]
 
 
 def test_collectives_saves_and_adapters_work_or_raise(tmp_path):
     ranks.run(does_other_things, 3, tmp_path, **HOW)
+
+
+def merges_alone(rank):
+    model, experts, answer = start(lora=True)
+    with experts.serving():
+        if rank == 0:
+            model.merge_adapter()
+        dist.barrier()
+        ranks.die_last(2)
+        until(lambda: len(experts.ranks) == 2, "the repair")
+        answer()
+
+
+def test_a_repair_copies_no_merged_adapter_to_a_rank_without_it():
+    ranks.run(merges_alone, 3, dead=[2], **HOW)
 
 
 def waits_in_a_barrier(rank, folder):

@@ -221,7 +221,7 @@ func (w *World) judgeOutage(members []*Rank) {
 	if missing == 0 {
 		return
 	}
-	says := fmt.Sprintf("%d experts have no live replica", missing)
+	says := fmt.Sprintf("%d experts, counted over all layers, have no live replica", missing)
 	if missing == 1 {
 		says = "1 expert has no live replica"
 	}

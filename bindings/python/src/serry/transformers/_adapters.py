@@ -64,6 +64,16 @@ class Adapters:
         bits = self._bits()
         return sum({bits[name] for wrapper in self._wrappers for name in _in_effect(wrapper)})
 
+    def merged(self) -> int:
+        """Returns the adapters that are merged into this rank's experts, as bits."""
+        bits = self._bits()
+        return sum({bits[name] for wrapper in self._wrappers for name in wrapper.merged_adapters})
+
+    def unmerge(self) -> None:
+        for wrapper in self._wrappers:
+            if wrapper.merged:
+                wrapper.unmerge()
+
     def apply(self, selected: int, counts: list[int], exact: bool) -> dict[torch.Tensor, torch.Tensor]:
         """Returns stand-ins for the adapted parameters. With exact, an expert's bits depend on it alone."""
         bits, held, adapted = self._bits(), list(self.held), dict[torch.Tensor, torch.Tensor]()

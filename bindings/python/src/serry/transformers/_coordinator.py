@@ -167,6 +167,8 @@ class Coordinator:
             is_shared = isinstance(error, StepFailed) and error.reason in SHARED_REASONS
             if not is_shared and not isinstance(error, dist.DistBackendError):
                 self.leave(error)
+            elif self._departure:  # another thread has left, which is the better reason
+                self.check_member()
             raise
 
     def leave(self, error: BaseException) -> None:
@@ -184,8 +186,8 @@ class Coordinator:
             raise unraised
         if self._departure:
             text = (
-                f"serry.transformers: rank {self.team.rank} has left the world {self._departure}, because the others "
-                "were waiting for it in generate or serving(). Start this rank again"
+                f"serry.transformers: rank {self.team.rank} has left the world {self._departure} in generate or "
+                "serving(), so that no other rank waits for it. Only a new process can take its place"
             )
             raise Evicted(text, Failure(Code.EVICTED, text, (self.team.rank,), self.team.epoch))
 

@@ -7,6 +7,7 @@ import functools
 import os
 import pathlib
 import warnings
+import zlib
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
@@ -270,10 +271,12 @@ class Experts:
             raise ValueError("serry.transformers: save_pretrained takes no state_dict or push_to_hub")
         is_main, folder = bool(options.pop("is_main_process", True)), pathlib.Path(save_directory).expanduser()
         model, write = self._model, functools.partial(plain, **options)
+        in_block = self._coordinator.blocks.has(model.index)
+        target = zlib.crc32(os.fsencode(folder.absolute())) if in_block else 0  # there, each folder gets its own save
         while True:
             with (
                 contextlib.suppress(Interrupted),
-                self._coordinator.turn(Call(Kind.SAVE, model.index, training)),
+                self._coordinator.turn(Call(Kind.SAVE, model.index, training, target)),
             ):
                 model.check_replicas(". The model is not saved. All ranks must make this call before they end")
                 if (writer := _saving.choose_writer(self._team, is_main)) is not None:

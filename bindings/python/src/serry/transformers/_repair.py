@@ -45,6 +45,8 @@ class _Report(NamedTuple):
     weights: int
     loads: int
     """How often load_state_dict has written its experts."""
+    merged: int
+    """A checksum of which adapters are merged into its experts."""
     host: int
     replicas: int
     bit_identical: int
@@ -105,6 +107,9 @@ class Repairer:
         if early:
             want = {**want, **self._place({rank: reports[rank] for rank in reports if rank not in early})}
         with self._writing():
+            if len({report.merged for report in reports.values()}) > 1:  # a copy would have the wrong adapters in it
+                for layer in state.layers:
+                    layer.adapters.unmerge()
             if (found := self._read_missing(reports)) is None:
                 return
             read, reread = found
@@ -144,7 +149,8 @@ class Repairer:
             zlib.crc32(socket.gethostname().encode()),
         )
         progress = state.trains, in_loop, bool(state.kept), self._weights or 0, layer.loads
-        own = _Report(self._current, self._replacement, *progress, host, *self._options)
+        merged = zlib.crc32(repr([each.adapters.merged() for each in state.layers]).encode())
+        own = _Report(self._current, self._replacement, *progress, merged, host, *self._options)
         table = team.gather([*own, *map(held.__contains__, range(layer.experts)), *self._checkpoint.checksums])
         reports = {rank: _Report(*table[rank][: len(own)]) for rank in team.ranks}
         self._checkpoint.learn(table[rank][-layer.experts :] for rank in reports)

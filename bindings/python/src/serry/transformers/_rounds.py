@@ -42,7 +42,7 @@ class Call(NamedTuple):
     """Models are numbered in the order of parallelize."""
     layer: int = 0
     adapters: int = 0
-    """The LoRA adapters that the experts apply, as bits."""
+    """The LoRA adapters that the experts apply, as bits. A SAVE in a block has a checksum of its folder here."""
     hidden: int = 0
     top_k: int = 0
     dtype: int = 0
