@@ -22,7 +22,8 @@ type request struct {
 	in    ep.Batch
 	out   *ep.Output
 
-	losses int // see suspectAfter
+	losses      int  // see suspectAfter
+	onlyOneLeft bool // no other batch was left after its last loss
 }
 
 // lane is the loop's view of a running Pass. Only the loop uses it, except for reply.

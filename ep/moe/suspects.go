@@ -8,8 +8,9 @@ import (
 )
 
 // A batch whose rows crash or hang the experts would take one replica after the other. So each batch counts the
-// losses since its last completed step. From the second on, it fails if it was alone in the step. Otherwise it is a
-// suspect, and gets a step of its own.
+// losses since its last completed step. At the second, it fails if no other batch was left after either. Otherwise it
+// is a suspect, and gets a step of its own. Being the last one left is not enough, because a bad batch may have
+// killed its own sender.
 const suspectAfter = 2
 
 var errKillsRanks = errors.New("its rows seem to crash or hang the experts")
@@ -35,7 +36,9 @@ func (r *rank) countLoss(layer int, steps []step) (suspects bool, err error) {
 	}
 	for _, l := range own {
 		l.losses++
-		if l.losses >= suspectAfter && sums[0] == 1 {
+		wasAlone := l.onlyOneLeft || l.losses > suspectAfter
+		l.onlyOneLeft = sums[0] == 1
+		if wasAlone && l.onlyOneLeft {
 			err := fmt.Errorf("moe: layer %d: ranks were lost in %d steps in a row with this batch: %w", layer, l.losses, errKillsRanks)
 			r.log.Warn("failing a batch", "error", err)
 			l.answer(err)

@@ -214,7 +214,8 @@ def test_drawn_faults_with_the_layers_of_deepseek(kind, seed):
                     job.kill(victim)
                 else:
                     assert job.ask(sender, fault, chance.randrange(12)) != {}
-            assert all(other.result() == {} or fault == "crash" and other.result() is None for other in others)
+            for other in others:
+                assert other.result() in ([{}, None] if fault == "crash" else [{}]), fault
             time.sleep(0.5)
             assert len({*job.alive(), sender}) >= 8 - {"kill": 1, "crash": 3}.get(fault, 0)
             for rank in set(range(8)) - set(job.alive()):

@@ -4,8 +4,9 @@ If a step fails without a loss, all ranks test their experts on zeros. Those tha
 does, each batch gets a step of its own, and fails if that step does.
 
 A batch that crashes or hangs the experts would take one replica after the other. So each batch counts the losses since
-its last completed step. From the second on, it fails if it was alone in the step. Otherwise it is a suspect, and
-all batches of its next step run alone. Ranks that die in one step are one loss.
+its last completed step. At the second, it fails if no other batch was left after either. Otherwise it is a suspect, and
+all batches of its next step run alone. Being the last one left is not enough, because a bad batch may have killed its
+own sender. Ranks that die in one step are one loss.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ class Batch:
 
     def __init__(self, tokens: int) -> None:
         self.tokens, self.losses = tokens, 0
+        self.only_one_left = False  # no other batch was left after its last loss
         self.outcome: torch.Tensor | Exception | None = None
 
     @property
@@ -117,7 +119,7 @@ class LayerStep(abc.ABC):
         try:
             reports = team.meet([problem is not None, saw_loss, sent])  # also waits for all ranks that are dying
             if batch and sent and team.epoch != epoch:
-                _count_loss(batch, was_alone=sum(report[2] for report in reports.values()) == 1)
+                _count_loss(batch, only_one_left=sum(report[2] for report in reports.values()) == 1)
             broken = [rank for rank, report in reports.items() if report[0]]
             if broken and self.can_spare(broken):
                 if problem is not None:
@@ -143,9 +145,11 @@ class LayerStep(abc.ABC):
         return None
 
 
-def _count_loss(batch: Batch, was_alone: bool) -> None:
+def _count_loss(batch: Batch, only_one_left: bool) -> None:
+    was_alone = batch.only_one_left or batch.is_suspect
     batch.losses += 1
-    if batch.is_suspect and was_alone:
+    batch.only_one_left = only_one_left
+    if was_alone and only_one_left:
         batch.outcome = RuntimeError(
             f"serry: ranks were lost in {batch.losses} steps in a row with this batch: "
             "its rows seem to crash or hang the experts"
