@@ -20,7 +20,7 @@ import (
 )
 
 // A child is this test binary, run as another process of the world. It prints "addr HEX", and then obeys these commands on its input:
-// connect HEX, await HEX, say NAME TEXT, close, exit. It prints the events that its handler sees, and echoes every frame.
+// connect HEX, await HEX, say NAME TEXT, dump DIR, close, exit. It prints the events that its handler sees, and echoes every frame.
 var (
 	childName  = flag.String("child", "", "be a child of a test with this name")
 	childLinks = flag.String("child.links", "auto", "Config.Links")
@@ -28,6 +28,8 @@ var (
 	childTouch = flag.Int64("child.arena", 1<<20, "arena, of which every page is touched")
 	childKey   = flag.String("child.key", "key", "Config.Key")
 )
+
+var dumpCore func(dir string) // only on Linux
 
 type childRec struct{ *rec }
 
@@ -91,6 +93,8 @@ func child() (code int, is bool) {
 			if err := peers[f[1]].Send(frame(1, []byte(f[2]))); err != nil {
 				fmt.Println("error", err)
 			}
+		case "dump":
+			dumpCore(f[1])
 		case "cpu":
 			fmt.Println("cpu", int64(cpuTime()))
 		case "close":

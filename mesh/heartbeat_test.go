@@ -59,3 +59,15 @@ func TestNoHeartbeatAfterOtherFrames(t *testing.T) {
 		t.Error("a frame must replace exactly one heartbeat")
 	}
 }
+
+func TestALinkBeatsForItsShorterLimit(t *testing.T) {
+	patient := &Config{HeartbeatEvery: 5 * time.Second, HeartbeatLimit: time.Minute}
+	got := beatsWith(patient, &Address{HeartbeatEvery: 20 * time.Millisecond, HeartbeatLimit: time.Second})
+	if want := (beats{out: 100 * time.Millisecond, in: 20 * time.Millisecond, limit: time.Second}); got != want {
+		t.Errorf("%+v, want %+v", got, want)
+	}
+	got = beatsWith(patient, &Address{HeartbeatEvery: time.Second, HeartbeatLimit: time.Hour})
+	if want := (beats{out: 5 * time.Second, in: time.Second, limit: time.Minute}); got != want {
+		t.Errorf("%+v, want %+v", got, want)
+	}
+}

@@ -150,7 +150,8 @@ type Config struct {
 	Retain int
 
 	// HeartbeatLimit (default 1 s) is how long a process on another host may be silent before it is suspected. HeartbeatEvery (default:
-	// a tenth of that) is the interval between this process's heartbeats.
+	// a tenth of that, and at most 5 s) is the interval between this process's heartbeats. A peer with a shorter limit gets them
+	// at a tenth of its own.
 	HeartbeatEvery, HeartbeatLimit time.Duration
 	// QuorumTimeout (default 30 s) is how long this rank waits for the network to return when it cannot reach a quorum. It then
 	// fails with ErrNoQuorum. It fails sooner if the timeout of an operation expires, or if it learns that no quorum can return.

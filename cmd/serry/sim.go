@@ -28,7 +28,7 @@ func simCommand() *cobra.Command {
 		Short: "Check the guarantees in simulated runs with faults",
 		Long: `Run serry's production code (process groups, membership, collectives and links) in a deterministic simulator. Each
 schedule is one run in virtual time, whose hosts, shared memory, connections, clocks and faults are derived from a seed.
-What the ranks observe is checked against the guarantees P1 to P14 (see docs/design/reliability.md), and every result against
+What the ranks observe is checked against the guarantees P1 to P15 (see docs/design/reliability.md), and every result against
 the inputs of its contributors. Unless all of its ranks die first, a schedule has
 ` + sim.Least() + `.
 

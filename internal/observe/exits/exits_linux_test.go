@@ -17,6 +17,8 @@ import (
 
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/base/coredump"
+	"github.com/serry-project/serry/internal/testing/dump"
 	"github.com/serry-project/serry/mesh"
 )
 
@@ -45,7 +47,7 @@ func openHost(t *testing.T, dir string, d deaths) *mesh.Mesh {
 	return m
 }
 
-// TestRank is the process that TestAKilledRankIsReported kills.
+// TestRank is the process that the other tests kill. It dumps core when its input ends.
 func TestRank(t *testing.T) {
 	dir, peer, ok := strings.Cut(os.Getenv("EXITS_TEST_RANK"), " ")
 	if !ok {
@@ -73,33 +75,49 @@ func TestRank(t *testing.T) {
 	}
 	fmt.Print("ready")
 	_, _ = io.Copy(io.Discard, os.Stdin)
+	dump.Slowly(dir)
 }
 
 func TestAKilledRankIsReported(t *testing.T) {
+	awaitReport(t, func(rank *exec.Cmd, _ io.Closer) {
+		require.NoError(t, rank.Process.Kill())
+		_ = rank.Wait()
+	})
+}
+
+func TestARankThatDumpsCoreIsReported(t *testing.T) {
+	dump.SkipUnlessPossible(t)
+	pid := awaitReport(t, func(_ *exec.Cmd, input io.Closer) { require.NoError(t, input.Close()) })
+	require.True(t, coredump.InProgress(pid), "the dump has ended, or was cut short")
+}
+
+// awaitReport starts a rank, ends it, and returns its pid when its peer has heard of that from the launcher.
+func awaitReport(t *testing.T, end func(rank *exec.Cmd, input io.Closer)) int {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-	defer cancel()
+	t.Cleanup(cancel)
 	died := make(deaths, 1)
 	m := openHost(t, t.TempDir(), died)
 	w := Watch(quiet)
 	defer w.Close()
 	rank := exec.CommandContext(ctx, os.Args[0], "-test.run=^TestRank$")
 	rank.Env = append(os.Environ(), w.Env(), fmt.Sprintf("EXITS_TEST_RANK=%s %x", t.TempDir(), m.Addr()))
-	_, err := rank.StdinPipe()
+	input, err := rank.StdinPipe()
 	require.NoError(t, err)
 	out, err := rank.StdoutPipe()
 	require.NoError(t, err)
 	require.NoError(t, rank.Start())
+	t.Cleanup(func() { _, _ = rank.Process.Kill(), rank.Wait() })
 	said := make([]byte, len("ready"))
 	_, err = io.ReadFull(out, said)
 	require.NoError(t, err)
 	require.Equal(t, "ready", string(said))
 	require.Eventually(t, func() bool { return len(m.Peers()) == 1 }, time.Minute, time.Millisecond)
-	require.NoError(t, rank.Process.Kill())
-	_ = rank.Wait()
+	end(rank, input)
 	select {
 	case how := <-died:
 		require.Equal(t, mesh.DeathReported, how)
 	case <-ctx.Done():
 		t.Fatal("the death was not reported")
 	}
+	return rank.Process.Pid
 }

@@ -180,7 +180,7 @@ type Ref struct{ Proc, Index int }
 
 // Violation is a promise that was not kept.
 type Violation struct {
-	Property string // P1 to P14
+	Property string // P1 to P15
 	Text     string
 	Events   []Ref
 }

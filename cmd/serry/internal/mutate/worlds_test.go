@@ -79,7 +79,7 @@ func TestPromises(t *testing.T) {
 	for _, m := range slices.Concat(Machine, Slips) {
 		broken = append(broken, m.Property)
 	}
-	for _, p := range []string{"P1", "P2", "P3", "P4", "P5", "P6", "P7", "P8", "P9", "P10", "P11", "P12", "P13", "P14"} {
+	for _, p := range []string{"P1", "P2", "P3", "P4", "P5", "P6", "P7", "P8", "P9", "P10", "P11", "P12", "P13", "P14", "P15"} {
 		require.Contains(t, broken, p)
 	}
 }
