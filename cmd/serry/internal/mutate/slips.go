@@ -21,8 +21,15 @@ var Slips = []Mutation{
 	when("a cancellation fails a subgroup at once", "P13", "pg/interrupt.go", "&& isCancellation(err)", "&& !"),
 	when("a cancellation fails a buffer at once", "P13", "ep/groups.go", "if interrupted", "&& !"),
 	when("a panic fails the step", "P13", "ep/interrupt.go", "bug.Panicking()", "&& !"),
-	when("a ballot is repeated on a timer", "P15", "fault/proposer.go", "if p.now < a.resendAt", "&& !"),
-	when("a slow operation asks again and again", "P15", "collectives/ask.go", "if now < o.askAt", "&& !"),
+	{
+		Name: "a slow operation asks at a fixed pace", Property: "P15", File: "collectives/ask.go",
+		Old: "	if o.askAt == 0 {\n",
+		New: `	if broken.Is("a slow operation asks at a fixed pace") {
+		patience, o.askedAll = 50*time.Millisecond, 0
+	}
+	if o.askAt == 0 {
+`,
+	},
 	{
 		Name: "a mismatch evicts the rank that finds it", Property: "P14", File: "fault/judge.go",
 		Old: "	if !j.groups.hasFailed(group) {\n",

@@ -67,7 +67,8 @@ func (r *Runner) runPair(x *Result, o Options) {
 				slowFactor, w.frames.total(), frames.total(), w.frames, frames)
 		}
 	}
-	if x.Violations = append(x.Violations, w.Bad...); len(w.Bad) > 0 {
+	x.Violations = append(x.Violations, w.Bad...)
+	if len(w.Bad) > 0 {
 		x.Trace = w.Trace()
 	}
 	r.pool.giveBack(w)
