@@ -142,7 +142,7 @@
 //   - A member that finds a mismatch ([Mismatched]) asks the group's members what they have called. It waits for all calls, or for
 //     six AskTimeouts and one established member's call. The joiners that differ from the established members are evicted. In a group
 //     of joiners only, the first one stands in for those. If established members differ, the group fails, also the world's.
-//   - A joiner that waits follows the wait-for graph every AskTimeout, or half HeartbeatLimit if that is longer.
+//   - A joiner that waits follows the wait-for graph every AskTimeout, and more rarely if HeartbeatLimit is long or the answers are slow.
 //     It asks for its own eviction if it has been deadlocked for
 //     six AskTimeouts, and the others would not be without it. It does not if a member calls from several threads, if frames of an
 //     awaited message arrive, or if a wait ends by itself. This search finds nobody late.

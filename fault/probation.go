@@ -15,6 +15,7 @@ type probationWatch struct {
 	tracer *tracer
 
 	nextAt Time             // when to ask the driver again; 0: a survey is running, or the probation is over
+	took   Time             // how long the last survey of the other members took
 	wait   waitfor.Op       // what the caller waited for at the last survey
 	seen   map[int]sameWait // by rank: the waits that the last survey found
 }
@@ -39,10 +40,14 @@ func (w *probationWatch) advance() {
 	}
 }
 
+// pausePerSurvey spaces out surveys that take long. Where all is slow, so is every wait, and that must not cause more work.
+const pausePerSurvey = 500
+
 // pause schedules the next survey, unless the probation is over.
 func (w *probationWatch) pause() {
 	if w.tracer.onProbation {
-		w.nextAt = w.now + max(w.cfg.AskTimeout, w.cfg.HeartbeatLimit/2) // where all is slow, so is every wait
+		limit := w.cfg.HeartbeatLimit
+		w.nextAt = w.now + max(w.cfg.AskTimeout, limit/8, min(pausePerSurvey*w.took, limit/2))
 	}
 }
 
@@ -54,7 +59,11 @@ func (w *probationWatch) onOwnWait(answers []answer) {
 		w.pause()
 		return
 	}
-	w.tracer.survey(w.wait, own.Missing, true, w.onGraph)
+	began := w.now
+	w.tracer.survey(w.wait, own.Missing, true, func(answers []answer) {
+		w.took = w.now - began
+		w.onGraph(answers)
+	})
 }
 
 func (w *probationWatch) onGraph(answers []answer) {

@@ -20,7 +20,10 @@ long-units:
 	$(call units,$(call go_units,long,$(with_long_tests)),python,shared)
 	$(call units,$(call go_units,tags-long,$(call tagged,faultpoint) $(call tagged,noasm)),python,shared)
 	$(call units,$(call go_units,race-long,$(filter $(with_more_races),$(concurrent))),python,shared)
-	$(call units,race brief-fuzz cross wheels rdma devices torches,python,alone)
+	$(call units,kimi race brief-fuzz cross wheels rdma devices torches,python,alone)
+
+check-kimi:
+	$(call gotest,70m,-timeout 60m -tags long -count 1 -v -run TestKimiLayout,./ep/moe)
 
 check-brief-fuzz:
 	+@$(submake) check-fuzz FUZZTIME=10000x

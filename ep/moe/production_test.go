@@ -22,8 +22,6 @@ import (
 	"github.com/serry-project/serry/rendezvous"
 )
 
-const hosts = 4
-
 func TestMain(m *testing.M) { harness.Main(m, map[string]harness.Program{"rank": runWorker}) }
 
 type workerArgs struct {
@@ -95,7 +93,7 @@ type fleet struct {
 
 func (f *fleet) start(ranks ...int) {
 	for _, rank := range ranks {
-		a, host := f.args, f.hosts[rank*hosts/f.args.Size]
+		a, host := f.args, f.hosts[rank*len(f.hosts)/f.args.Size]
 		a.Rank, a.Listen = rank, host.IP
 		args, err := json.Marshal(a)
 		require.NoError(f, err)
@@ -150,14 +148,20 @@ func (f *fleet) check(mayBeUnavailable bool) (passes int, loads int64) {
 	return passes, loads
 }
 
-// startFleet returns when all ranks serve. Those that start later are replacements.
+// startFleet returns when all ranks serve. Those that start later are replacements. There are at least 4 hosts,
+// with at most 8 ranks each.
 func startFleet(t testing.TB, size int, s sizes, heartbeatLimit time.Duration) (f *fleet, everybody []int) {
-	f = &fleet{TB: t, hosts: harness.Hosts(t, hosts), ranks: map[int]*harness.Proc{}, began: time.Now()}
+	f = &fleet{TB: t, hosts: harness.Hosts(t, max(size/8, 4)), ranks: map[int]*harness.Proc{}, began: time.Now()}
 	f.args = workerArgs{Sizes: s, Size: size, Dir: t.TempDir(), HeartbeatLimit: heartbeatLimit}
 	for rank := range size {
 		everybody = append(everybody, rank)
 	}
 	f.start(everybody...)
+	t.Cleanup(func() { // all at once, or the survivors' recoveries starve the clean-up
+		for _, p := range f.all {
+			p.Signal(syscall.SIGKILL)
+		}
+	})
 	f.args.Rejoin = true
 	f.untilServing("the start")
 	return f, everybody
@@ -179,7 +183,8 @@ func throughLosses(t *testing.T, size int, s sizes, heartbeatLimit time.Duration
 	f.untilServing("a drain and a replacement")
 	f.check(false)
 
-	host, fits := everybody[size-size/hosts:], (size-size/hosts)*s.Slots >= s.Experts
+	left := size - size/len(f.hosts)
+	host, fits := everybody[left:], left*s.Slots >= s.Experts
 	f.end(syscall.SIGKILL, host...)
 	f.until("the loss of a host", func(o outcome) bool { return o.Unavailable != fits })
 	f.start(host...)
@@ -201,4 +206,23 @@ func TestProductionShape(t *testing.T) {
 func TestSmallProductionShape(t *testing.T) {
 	long.Slow(t)
 	throughLosses(t, 12, sizes{Layers: 4, Experts: 48, TopK: 8, Slots: 5, Arrays: true}, 15*time.Second)
+}
+
+// TestKimiLayout has Kimi K2's 384 experts in 512 slots, on 128 ranks of 16 hosts. On a few cores that is an extreme
+// overload, under which any work that waiting causes keeps the job from making progress.
+func TestKimiLayout(t *testing.T) {
+	long.Alone(t)
+	f, everybody := startFleet(t, 128, sizes{Layers: 4, Experts: 384, TopK: 8, Slots: 4}, 30*time.Second)
+	f.end(syscall.SIGKILL, 9)
+	f.untilServing("the loss of a rank")
+	f.start(9)
+	f.untilServing("its replacement")
+	host := everybody[16:24]
+	f.end(syscall.SIGKILL, host...)
+	f.untilServing("the loss of a host")
+	f.start(host...)
+	f.untilServing("its return")
+	f.end(syscall.SIGTERM, 5)
+	f.untilServing("a drain")
+	f.check(false)
 }

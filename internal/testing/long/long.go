@@ -4,6 +4,7 @@
 package long
 
 import (
+	"flag"
 	"testing"
 
 	"github.com/serry-project/serry/internal/base/race"
@@ -14,6 +15,16 @@ func Only(t testing.TB) {
 	if !Enabled {
 		t.Helper()
 		t.Skip("needs -tags long")
+	}
+}
+
+// Alone is Only for a test that needs the whole machine. It runs only if -run is its name, as in its own unit of
+// make test-long.
+func Alone(t testing.TB) {
+	t.Helper()
+	Only(t)
+	if flag.Lookup("test.run").Value.String() != t.Name() {
+		t.Skip("it needs the whole machine: run make test-long")
 	}
 }
 

@@ -63,6 +63,7 @@ class Settings:
     peers: str
     via: str
     keep: str
+    store_port: int
     engine: int
     load_experts: int
 

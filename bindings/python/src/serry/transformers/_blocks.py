@@ -8,17 +8,29 @@ import logging
 import sys
 import threading
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import torch
 import torch.distributed as dist
 
-if TYPE_CHECKING:
-    from ._coordinator import Coordinator
+from ._standby import Standby
+from ._team import Team
 
 _log = logging.getLogger("serry.transformers")
 
 _ERROR_WAIT = 5.0  # seconds for which a rank with an error serves ranks that are idle; those of a service never finish
+
+
+class Coordinator(Protocol):
+    """What the blocks need of the process's coordinator."""
+
+    team: Team
+    standby: Standby
+
+    def fill(self) -> None: ...
+    def wake(self) -> None: ...
+    def leave(self, error: BaseException, /) -> None: ...
+    def finish(self, patience: float = ..., /, *, raises_missed: bool = ...) -> bool: ...
 
 
 class Blocks:
