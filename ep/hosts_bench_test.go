@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"runtime"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -23,7 +24,7 @@ import (
 // A step has one token of each rank, with DeepSeek's routing. Its rows are tiny, so that it shows the cost of agreement.
 const byHostHidden, byHostExperts, byHostTopK, byHostSteps = 64, 256, 8, 200
 
-// byHostProgram prints the mean time of a step in nanoseconds, its descriptors and its heap.
+// byHostProgram prints the median time of a step in nanoseconds, its descriptors and its heap.
 func byHostProgram(args []string, out io.Writer) error {
 	ctx, cfg := context.Background(), pg.Config{Listen: args[1], HeartbeatLimit: time.Minute}
 	_, err := fmt.Sscan(args[2], &cfg.Rank, &cfg.Size)
@@ -41,20 +42,22 @@ func byHostProgram(args []string, out io.Writer) error {
 	b, err := New(ctx, w.Group, Config{Experts: byHostExperts, TopK: byHostTopK, Hidden: byHostHidden, Replicas: 1})
 	x, y := make([]float32, byHostHidden), make([]float32, byHostHidden)
 	experts, weights := make([]int32, byHostTopK), make([]float32, byHostTopK)
-	var began time.Time
+	var times []time.Duration
 	for i := -byHostSteps / 10; i < byHostSteps && err == nil; i++ {
-		if i == 0 {
-			began = time.Now()
-		}
+		began := time.Now()
 		for k := range experts {
 			experts[k] = rand.Int32N(byHostExperts)
 		}
 		_, err = Step(ctx, b, x, experts, weights, func(h Handle, y []float32) error { copy(y, h.X()); return nil }, &Output{Y: y})
+		if i >= 0 {
+			times = append(times, time.Since(began))
+		}
 	}
 	if err != nil {
 		return err
 	}
-	took := time.Since(began) / byHostSteps
+	slices.Sort(times)
+	took := times[len(times)/2]
 	files, _ := os.ReadDir("/proc/self/fd")
 	var memory runtime.MemStats
 	runtime.GC()
