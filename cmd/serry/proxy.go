@@ -60,6 +60,9 @@ func proxyCommand() *cobra.Command {
 			if o.json {
 				o.cfg.Log = slog.New(slog.NewJSONHandler(cmd.ErrOrStderr(), nil))
 			}
+			if !cmd.Flags().Changed("grace") {
+				o.grace = o.cfg.Timeout
+			}
 			if err := o.resolve(args); err != nil {
 				return &exitCode{exitUsage, err}
 			}

@@ -10,9 +10,10 @@ import (
 	"github.com/tidwall/gjson"
 )
 
-const keepAliveComment = ": keep-alive\n\n"
+// keepAliveLine is empty, because the engines' benchmark clients cannot read a stream that has comments.
+const keepAliveLine = "\n"
 
-// clientWriter sends an answer to a client. Once a stream has begun, it fills long pauses with comments, so that no load balancer
+// clientWriter sends an answer to a client. Once a stream has begun, it fills long pauses with empty lines, so that no load balancer
 // closes the connection as idle while the stream waits for an instance. Each write must therefore end at the end of an event.
 type clientWriter struct {
 	proxy    *Proxy
@@ -47,13 +48,13 @@ func (w *clientWriter) fillPause() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	interval := w.proxy.cfg.KeepAlive
-	if w.stopped || time.Since(w.written) >= interval && w.flush([]byte(keepAliveComment)) != nil {
+	if w.stopped || time.Since(w.written) >= interval && w.flush([]byte(keepAliveLine)) != nil {
 		return
 	}
 	w.timer.Reset(interval - time.Since(w.written))
 }
 
-// stop ends the keep-alive comments. The caller may then use the response writer directly.
+// stop ends the empty lines. The caller may then use the response writer directly.
 func (w *clientWriter) stop() {
 	w.mu.Lock()
 	defer w.mu.Unlock()

@@ -127,7 +127,7 @@ func (r *vllmRig) counted(outcome string, n int) {
 // assemble returns what a client makes of a stream, however its text is divided among the events.
 func assemble(t *testing.T, stream string) map[string]string {
 	all := map[string]string{}
-	stream = strings.ReplaceAll(stream, keepAliveComment, "")
+	stream = withoutKeepAlives(strings.ReplaceAll(stream, keepAliveComment, ""))
 	events := strings.Split(strings.TrimSuffix(strings.TrimPrefix(stream, "data: "), "\n\n"), "\n\ndata: ")
 	require.Equal(t, "[DONE]", events[len(events)-1], stream)
 	for _, event := range events[:len(events)-1] {

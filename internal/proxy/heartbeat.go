@@ -85,7 +85,7 @@ func (a *attempt) passHeartbeat(beat []byte) *failure {
 		return a.write(beat)
 	}
 	if opens {
-		return a.write([]byte(keepAliveComment))
+		return a.write([]byte(keepAliveLine))
 	}
 	return nil
 }

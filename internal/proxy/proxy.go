@@ -60,7 +60,7 @@ type Config struct {
 	Timeout       time.Duration // the limit for a whole request
 	StallTimeout  time.Duration // the limit for an engine without steps, and for a wait for KV blocks
 	ClientTimeout time.Duration // the limit for a client to send its request, and to accept each part of the answer
-	KeepAlive     time.Duration // a stream's client gets a comment after this much silence
+	KeepAlive     time.Duration // a stream's client gets an empty line after this much silence
 	ProbeInterval time.Duration // the time between health checks; the sources are looked up half as often
 	ProbeTimeout  time.Duration // the limit for the answer to a health check, counted from when it is connected
 

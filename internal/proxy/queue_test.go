@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"regexp"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -48,10 +49,18 @@ func inQueue(w io.Writer, waited time.Duration) bool {
 	return waited < 3*shortStall/2
 }
 
+// keepAliveComment is what vLLM sends with --sse-keep-alive-interval.
+const keepAliveComment = ": keep-alive\n\n"
+
+// withoutKeepAlives removes the empty lines that end no event.
+func withoutKeepAlives(stream string) string {
+	return regexp.MustCompile(`\n{3,}`).ReplaceAllString(strings.TrimLeft(stream, "\n"), "\n\n")
+}
+
 // requireChat checks a whole stream of twoChoices.
 func requireChat(t *testing.T, got reply) {
 	require.NotContains(t, got.text, "serry")
-	requireOneStream(t, strings.ReplaceAll(got.text, keepAliveComment, ""), 2)
+	requireOneStream(t, withoutKeepAlives(got.text), 2)
 }
 
 func TestAnswerMayTakeLongToBegin(t *testing.T) {
@@ -78,7 +87,7 @@ func TestHeartbeatsExcuseAQueue(t *testing.T) {
 	r, router := startRouter(t, func(c *Config) { impatient(c); c.KeepAlive = shortStall / 4 })
 	router.fail(router.waiting(inQueue))
 	got := r.do("POST", chatPath, twoChoices, resume.HeartbeatHeader, "99")
-	require.True(t, strings.HasPrefix(got.text, keepAliveComment), "the client has its headers while it waits")
+	require.True(t, strings.HasPrefix(got.text, keepAliveLine), "the client has its headers while it waits")
 	requireChat(t, got)
 	require.Len(t, router.requests(), 1)
 	require.Equal(t, "0.5", router.requests()[0].header.Get(resume.HeartbeatHeader))

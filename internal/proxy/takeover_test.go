@@ -114,11 +114,11 @@ func (r *fleetRig) enable(steppers ...*stepper) {
 
 // reader is a client's stream.
 type reader struct {
-	t        *testing.T
-	lines    *bufio.Scanner
-	text     string
-	failure  gjson.Result
-	comments int
+	t       *testing.T
+	lines   *bufio.Scanner
+	text    string
+	failure gjson.Result
+	empty   int // lines
 }
 
 // read reads until a condition holds or the stream ends.
@@ -127,7 +127,7 @@ func (s *reader) read(condition func() bool) {
 		data, _ := strings.CutPrefix(s.lines.Text(), "data: ")
 		assert.NotContains(s.t, data, "serry ")
 		s.text += gjson.Get(data, "choices.0.text").Str
-		s.comments += strings.Count(data, ": keep-alive")
+		s.empty += either(data == "", 1, 0)
 		if failure := gjson.Get(data, "error"); failure.Exists() {
 			s.failure = failure
 		}
@@ -170,8 +170,8 @@ func TestStreamWaitsForABusySurvivor(t *testing.T) {
 	r.enable(survivor)
 	r.kill(r.steppers[0])
 	r.until(func() bool { return len(survivor.requests()) > r.proxy.cfg.Retries+2 })
-	before := s.comments
-	s.read(func() bool { return s.comments > before+200 }) // more than the dead instance can have sent
+	before := s.empty
+	s.read(func() bool { return s.empty > before+400 }) // more than the dead instance can have sent
 	survivor.busy.Store(false)
 	require.Equal(t, said("a", 0, 10), s.rest())
 }

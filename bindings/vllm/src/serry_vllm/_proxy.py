@@ -19,7 +19,7 @@ OWN_FLAGS = frozenset(
     " metrics-file json help".split()
 )
 
-_START_LIMIT, _LONGEST_DELAY, _DEFAULT_GRACE = 30.0, 16.0, 25.0
+_START_LIMIT, _LONGEST_DELAY, _DEFAULT_TIMEOUT = 30.0, 16.0, 1800.0
 _UNITS = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3}
 
 
@@ -35,9 +35,9 @@ class Proxy:
     @property
     def grace(self) -> float:
         """The seconds that requests in flight get after a signal."""
-        given = [flag for flag in self._flags if flag.startswith("--grace=")]
+        given = [flag for name in ("--timeout=", "--grace=") for flag in self._flags if flag.startswith(name)]
         if not given:
-            return _DEFAULT_GRACE
+            return _DEFAULT_TIMEOUT
         return sum(float(number) * _UNITS.get(unit, 0) for number, unit in re.findall(r"(\d+\.?\d*|\.\d+)([a-zµ]*)", given[-1]))
 
     def start(self) -> subprocess.Popen[bytes]:

@@ -14,7 +14,7 @@ const (
 	// clientTimeout bounds each wait for a client: for its headers, for its body, and for it to accept a write.
 	clientTimeout = 30 * time.Second
 
-	// keepAlive is the interval between SSE comments in a stream, which keep proxies from closing the connection of a queued request.
+	// keepAlive is the interval between empty lines in a stream, which keep proxies from closing the connection of a queued request.
 	keepAlive = 15 * time.Second
 
 	// statusClientGone is nginx's status for a request that its client abandoned. It appears in metrics only.
@@ -150,7 +150,7 @@ func collect(c *conn, g *generation, resp *response, added func(delta) error) (e
 			}
 		case <-ticker.C:
 			if c.streaming {
-				err = c.write([]byte(": keep-alive\n\n"))
+				err = c.write([]byte("\n"))
 			}
 		case <-ctx.Done():
 			err = ctx.Err()
