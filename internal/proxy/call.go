@@ -54,6 +54,7 @@ type call struct {
 	response responseProgress
 
 	course        failover.Request // its state machine, whose methods need the fleet's lock
+	sleeper       *sleeper         // nil until it first waits
 	tries         int
 	interruptedAt time.Time // the last event of the latest attempt that had the stream
 

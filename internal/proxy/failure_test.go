@@ -14,7 +14,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"github.com/tidwall/gjson"
-	"golang.org/x/sync/semaphore"
 
 	"github.com/serry-project/serry/internal/proxy/liveness"
 	"github.com/serry-project/serry/internal/proxy/policy"
@@ -243,13 +242,13 @@ func TestStreamIsWholeWhereverItIsCut(t *testing.T) {
 	for _, text := range []string{"data: {}\n\ndata: [DONE]\n\n", "data: {}\r\n\r\ndata: [DONE]\r\n\r\n", "data: {}\n\ndata: [DONE]\n"} {
 		for cut := range len(text) {
 			body := io.MultiReader(strings.NewReader(text[:cut]), strings.NewReader(text[cut:]))
-			events, passed := &eventReader{api: completionsAPI, from: &engine{}, body: body, memory: &allowance{pool: semaphore.NewWeighted(4096)}, limit: 4096}, ""
+			events, passed := &eventReader{api: completionsAPI, from: &engine{}, body: body, memory: &allowance{pool: newPool(4096)}, limit: 4096}, ""
 			for !events.done {
 				chunk, failed := events.next()
 				require.Nil(t, failed, "%q cut at %d", text, cut)
 				passed += string(chunk)
 			}
-			require.Equal(t, text, passed, "cut at %d", cut)
+			require.Equal(t, plainLines(text), plainLines(passed), "cut at %d", cut)
 		}
 	}
 }
@@ -346,6 +345,7 @@ func FuzzRequest(f *testing.F) {
 func FuzzEvents(f *testing.F) {
 	f.Add(": hi\n\ndata: {}\r\n\r\ndata: [DONE]\n\n", uint8(3))
 	f.Add("data: {}\n\ndata: [DO", uint8(0))
+	f.Add(unusualStream, uint8(1))
 	f.Fuzz(func(t *testing.T, text string, step uint8) {
 		var parts []io.Reader
 		for rest := text; rest != ""; rest = rest[min(len(rest), int(step)+1):] {
@@ -360,7 +360,9 @@ func FuzzEvents(f *testing.F) {
 			chunk, failed = events.next()
 			passed += string(chunk)
 		}
-		require.True(t, strings.HasPrefix(text, passed))
+		got := standardData(passed)
+		want := standardData(text + "\n\n") // the last event may lack its empty line
+		require.Equal(t, want[:min(len(got), len(want))], got)
 	})
 }
 

@@ -33,6 +33,7 @@ type fleet struct {
 	groups     groups
 	quarantine failover.Quarantine // the requests that are refused
 	deadly     failover.Quarantine // those that do not get the last instance
+	waiters    *failover.Waiters[modelNames]
 	turn       int
 	offers     []*policy.Offer // scratch
 
@@ -88,8 +89,9 @@ type engine struct {
 	kill        context.CancelCauseFunc
 	unsubscribe context.CancelFunc // ends the subscriptions to its ranks' KV events
 
-	requests int
-	passed   time.Time // the start of its last successful health check
+	published published
+	requests  int
+	passed    time.Time // the start of its last successful health check
 }
 
 // drainState is what an operator has asked of an engine.
@@ -102,7 +104,9 @@ const (
 )
 
 func newFleet(cfg *Config, transport http.RoundTripper, m *metrics) *fleet {
-	return &fleet{cfg: cfg, transport: transport, metrics: m, start: time.Now(), scheduler: policy.New(cfg.Policy), ranks: map[*policy.Instance]*rank{}, groups: groups{}}
+	f := &fleet{cfg: cfg, transport: transport, metrics: m, start: time.Now(), scheduler: policy.New(cfg.Policy)}
+	f.ranks, f.groups, f.waiters = map[*policy.Instance]*rank{}, groups{}, failover.NewWaiters(f.supply)
+	return f
 }
 
 // now returns the scheduler's time in seconds. It is called under the lock, so that the scheduler never sees time run backwards.
@@ -148,16 +152,23 @@ func (f *fleet) follow(ctx context.Context, source Source) {
 func (f *fleet) update(ctx context.Context, role policy.Role, known map[discover.Target]*engine, targets []discover.Target) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+	unready := map[discover.Target]bool{}
+	targets = slices.Clone(targets)
+	for i, t := range targets {
+		targets[i].Unready = false // it is the same engine in either state
+		unready[targets[i]] = t.Unready
+	}
 	maps.DeleteFunc(known, func(t discover.Target, e *engine) bool {
-		gone := !slices.Contains(targets, t)
-		if gone {
+		_, listed := unready[t]
+		if !listed {
 			e.listed--
 			f.publish(e)
 		}
-		return gone
+		return !listed
 	})
 	for _, t := range targets {
-		if known[t] != nil {
+		if e := known[t]; e != nil {
+			e.live.Unready = unready[t]
 			continue
 		}
 		i := slices.IndexFunc(f.engines, func(e *engine) bool { return e.Target == t && e.role == role })
@@ -170,6 +181,7 @@ func (f *fleet) update(ctx context.Context, role policy.Role, known map[discover
 		}
 		known[t] = f.engines[i]
 		known[t].listed++
+		known[t].live.Unready = unready[t]
 		f.publish(known[t])
 	}
 }
@@ -199,15 +211,16 @@ func (f *fleet) anyPaused() bool {
 	return slices.ContainsFunc(f.engines, (*engine).paused)
 }
 
-// publish tells the scheduler the engine's state.
+// publish tells the scheduler and the waiting calls the engine's state.
 func (f *fleet) publish(e *engine) {
 	now := time.Now()
 	e.offer.Leaving = e.listed == 0 || e.drain != serving
-	e.live.Leaving = e.offer.Leaving
+	e.live.Leaving, e.live.Unlisted = e.offer.Leaving, e.listed == 0
 	e.moving.Store(e.drain == moving || e.listed == 0 && f.cfg.MoveUnlisted)
 	for _, r := range e.ranks {
 		r.instance.Ready, r.instance.Suspect = e.answers(), e.live.Suspect(now, r.accountable().Rank)
 	}
+	f.tellWaiters(now, e)
 }
 
 // drain sets the state of the engines at a URL.

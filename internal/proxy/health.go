@@ -146,11 +146,12 @@ func (w *watcher) check(ctx context.Context) bool {
 	defer f.mu.Unlock()
 	c.Restarted = err == nil && e.identity != nil && !slices.Equal(identity, e.identity)
 	w.observe(ctx, c, err)
-	// A faulted engine stays in the fleet even if it is no longer listed, because the pause can make its pod unready.
-	if e.listed == 0 && e.requests == 0 && !e.live.Faulted() {
+	// A faulted engine stays in the fleet even if it is no longer listed, because DNS drops a pod that the pause makes unready.
+	if needed := e.requests > 0 || e.live.Faulted() || e.live.OwesVerdict(); e.listed == 0 && !needed {
 		e.live.Remove()
 		f.endRun(e, false)
 		f.engines = slices.DeleteFunc(f.engines, func(other *engine) bool { return other == e })
+		f.tellWaiters(time.Now(), e)
 		w.log.Info("instance removed")
 		return false
 	}

@@ -3,11 +3,13 @@ package proxy
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"net/http"
 	"net/url"
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"github.com/tidwall/gjson"
 
@@ -99,14 +101,44 @@ func (p *Proxy) listModels(r *http.Request) (header http.Header, ids, entries []
 	return header, ids, entries, either(header == nil, failed, nil)
 }
 
-// serverInfo tells a router in front of the proxy the model's name. An engine's own answer has all its settings, with its keys.
+// serverInfo describes the first model, for a router in front of the proxy or for SGLang's tools. It passes on only an
+// engine's /model_info, because /server_info has all its settings, with its keys.
 func (p *Proxy) serverInfo(w http.ResponseWriter, r *http.Request) *failure {
-	_, ids, _, f := p.listModels(r)
+	_, ids, entries, f := p.listModels(r)
 	if len(ids) == 0 {
 		return cmp.Or(f, p.noInstance())
 	}
-	writeJSON(w, map[string]any{"served_model_name": ids[0], "model_path": ids[0], "is_generation": true, "dp_size": 1})
+	info := map[string]any{"served_model_name": ids[0], "dp_size": 1} // nobody can choose a rank through the proxy
+	entry := gjson.Parse(entries[0])
+	if root := entry.Get("root").Str; root != "" && entry.Get("owned_by").Str == "vllm" { // SGLang repeats the name there
+		info["model_path"] = root
+	}
+	for name, value := range p.modelInfo(r, ids[0]).ForEach {
+		if info[name.Str] == nil {
+			info[name.Str] = json.RawMessage(value.Raw)
+		}
+	}
+	writeJSON(w, info)
 	return nil
+}
+
+// modelInfo returns /model_info of an engine with the given model, or nothing if the engine lacks that route, as vLLM does.
+func (p *Proxy) modelInfo(r *http.Request, model string) gjson.Result {
+	memory := p.bodyAllowance()
+	defer memory.release()
+	var unfit []*engine
+	p.fleet.decide(func(time.Time) { unfit = p.fleet.unfit(model) })
+	engines := slices.Concat(p.fleet.byOffer(p.cfg.usesOwnKey(r.Header))...)
+	engines = slices.DeleteFunc(engines, func(e *engine) bool { return slices.Contains(unfit, e) })
+	var info jsonResponse
+	_ = p.firstAnswer(engines, func(e *engine) (f *failure) {
+		info, f = p.fetch(r, e, "/model_info", &memory)
+		if f != nil && f.status == http.StatusNotFound {
+			info, f = p.fetch(r, e, "/get_model_info", &memory)
+		}
+		return f
+	})
+	return gjson.ParseBytes(info.body)
 }
 
 // models lists the models and adapters, or describes one model.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -19,13 +20,38 @@ const (
 	keptBuffer  = 64 << 10 // the size up to which a stream keeps a buffer between events
 )
 
+// pool is a semaphore that knows how much of it is taken.
+type pool struct {
+	free *semaphore.Weighted
+	used atomic.Int64
+}
+
+func newPool(size int64) *pool { return &pool{free: semaphore.NewWeighted(size)} }
+
+func (p *pool) TryAcquire(n int64) bool {
+	ok := p.free.TryAcquire(n)
+	p.used.Add(either(ok, n, 0))
+	return ok
+}
+
+func (p *pool) Acquire(ctx context.Context, n int64) error {
+	err := p.free.Acquire(ctx, n)
+	p.used.Add(either(err == nil, n, 0))
+	return err
+}
+
+func (p *pool) Release(n int64) {
+	p.used.Add(-n)
+	p.free.Release(n)
+}
+
 // allowance is one request's share of the memory for bodies and events. One goroutine at a time may use it.
 //
 // Clients decide how large their requests and answers are, so two rules protect running streams. First, request bodies and answers that are
 // not streamed must also fit into a smaller quota, which leaves the rest of the pool to events. Second, a stream waits for memory, and all
 // other allocations are refused while a stream waits.
 type allowance struct {
-	pool  *semaphore.Weighted
+	pool  *pool
 	quota *semaphore.Weighted // if set, the share counts against it too
 	held  int64
 

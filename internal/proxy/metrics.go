@@ -77,11 +77,21 @@ func newMetrics() *metrics {
 	return m
 }
 
+func gauge(name, help string, value func() int64) prometheus.Collector {
+	return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: metricPrefix + name, Help: help}, func() float64 { return float64(value()) })
+}
+
+// addUsage adds the gauges of what the requests in flight hold.
+func (m *metrics) addUsage(p *Proxy) {
+	m.registry.MustRegister(
+		gauge("buffered_bytes", "Memory of bodies, answers and events. Requests get 503 from three quarters of the limit on.",
+			p.buffered.used.Load),
+		gauge("buffered_limit_bytes", "The limit for buffered_bytes: --max-buffered.", func() int64 { return p.cfg.MaxBuffered }),
+		gauge("waiting_requests", "Requests that wait in the proxy for an instance, as during a pause.", p.fleet.waiting))
+}
+
 // addRecords adds the metrics of the streams' records, and returns the counter of those that were dropped.
 func (m *metrics) addRecords(pool *recordPool) prometheus.Counter {
-	gauge := func(name, help string, value func() int64) prometheus.Collector {
-		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: metricPrefix + name, Help: help}, func() float64 { return float64(value()) })
-	}
 	dropped := prometheus.NewCounter(prometheus.CounterOpts{Name: metricPrefix + "dropped_records_total",
 		Help: "Streams whose records were dropped for lack of memory, so that they cannot be continued."})
 	m.registry.MustRegister(dropped, gauge("record_bytes", "Memory of the records from which streams are continued.", pool.bytes),

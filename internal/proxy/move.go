@@ -9,6 +9,13 @@ import (
 	"github.com/serry-project/serry/internal/proxy/failover"
 )
 
+const (
+	// pollInterval is the resolution of the shortest timeouts.
+	pollInterval = 20 * time.Millisecond
+	// maxMovePause is how long a silent stream waits at most before it tries again to begin its move.
+	maxMovePause = time.Second
+)
+
 // Neither of these reaches a client.
 var (
 	errMove    = fail(http.StatusServiceUnavailable, "moving", "the stream moves to another instance")
@@ -53,7 +60,7 @@ func (m *mover) next() ([]byte, *failure) {
 			r.chunk, r.failed = m.from.events.next()
 		}()
 	}
-	for r := m.reading; ; {
+	for r, pause := m.reading, pollInterval; ; pause = min(2*pause, maxMovePause) {
 		if !m.from.wantsMove() {
 			m.abandon()
 		} else if m.warmed == nil {
@@ -69,7 +76,7 @@ func (m *mover) next() ([]byte, *failure) {
 				return nil, errMove
 			}
 			m.stay(m.warmUp, f)
-		case <-time.After(pollInterval):
+		case <-time.After(pause):
 		}
 	}
 }
@@ -86,11 +93,16 @@ func (a *attempt) wantsMove() bool {
 // begin starts a warm-up, if the state machine allows that and there is a target.
 func (m *mover) begin() {
 	c, fleet, allowed := m.from.call, m.from.proxy.fleet, false
-	fleet.decide(func(now time.Time) { allowed = c.course.BeginMove(now, m.from.tracked) })
+	var placed *placement
+	fleet.decide(func(now time.Time) {
+		allowed = c.course.BeginMove(now, m.from.tracked)
+		if allowed {
+			placed, _ = fleet.route(c, failover.WarmUp, nil)
+		}
+	})
 	if !allowed {
 		return
 	}
-	placed, _ := fleet.route(c, failover.WarmUp, nil)
 	if placed == nil {
 		fleet.decide(c.course.NoTarget)
 		if !m.warned {
@@ -140,8 +152,11 @@ func (a *attempt) discard() *failure {
 // switchOver tries the warm target while the old attempt is paused. It returns the attempt that then has the stream, and its outcome.
 func (m *mover) switchOver() (*attempt, *failure) {
 	old, fleet := m.from, m.from.proxy.fleet
-	fleet.decide(func(now time.Time) { old.course.Warmed(now, m.warmUp.tracked) })
-	placed, _ := fleet.route(old.call, failover.Switch, m.warmUp.placement)
+	var placed *placement
+	fleet.decide(func(now time.Time) {
+		old.course.Warmed(now, m.warmUp.tracked)
+		placed, _ = fleet.route(old.call, failover.Switch, m.warmUp.placement)
+	})
 	if placed == nil {
 		m.stay(m.warmUp, nil)
 		return old, old.resume()

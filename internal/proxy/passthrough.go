@@ -186,6 +186,9 @@ func (s *passage) send(out *http.Request, e *engine) (*http.Response, *failure) 
 	}
 	header := p.engineHeader(e, from, from.Get(requestIDHeader))
 	header["Content-Type"] = from["Content-Type"]
+	if s.kind == namedRoute { // only there can a body pass unread
+		header["Content-Encoding"] = from["Content-Encoding"]
+	}
 	websocket := strings.EqualFold(out.Header.Get("Upgrade"), "websocket")
 	if websocket && (s.kind == namedRoute || out.URL.Path == realtimePath) {
 		header["Connection"], header["Upgrade"] = out.Header["Connection"], out.Header["Upgrade"]
@@ -240,9 +243,9 @@ func (e *engine) doubt(now time.Time) int {
 	switch {
 	case e.live.LooksHung():
 		return 3
-	case e.paused():
+	case e.paused(), e.live.Unready:
 		return 2
-	case e.live.Suspect(now, e.whole().Rank):
+	case e.live.Suspect(now, e.whole().Rank), e.live.Full(now):
 		return 1
 	}
 	return 0

@@ -235,3 +235,24 @@ func FuzzInternalFields(f *testing.F) {
 		}
 	})
 }
+
+func TestPassingPostIsNotRepeatedAfterAReset(t *testing.T) {
+	r := start(t, nil, policy.Plain, policy.Plain)
+	for _, s := range r.engines {
+		s.fail(func(w http.ResponseWriter, _ *http.Request) {
+			conn, _, _ := http.NewResponseController(w).Hijack()
+			_ = conn.(*net.TCPConn).SetLinger(0)
+			_ = conn.Close()
+		})
+	}
+	r.refused(r.do("POST", "/v1/rerank", "{}"), http.StatusBadGateway, "connection_failed")
+	_, total := r.received()
+	require.Equal(t, 1, total)
+}
+
+func TestNamedRouteKeepsTheEncodingOfItsBody(t *testing.T) {
+	r := start(t, func(c *Config) { c.PassRoutes = []Route{"/upload"} }, policy.Plain)
+	r.engines[0].fail(echo)
+	require.Equal(t, http.StatusAccepted, r.do("POST", "/upload", "\x1f\x8b", "Content-Encoding", "gzip").StatusCode)
+	require.Equal(t, "gzip", r.engines[0].requests()[0].header.Get("Content-Encoding"))
+}

@@ -73,7 +73,7 @@ func (f *fleet) excluded(c *call) []*engine {
 }
 
 // refusedBy reports whether an engine's current run has refused the call's stream. The caller holds the lock.
-func (c *call) refusedBy(e *engine) bool { return c.course.Stance(e.whole()) == failover.Excluded }
+func (c *call) refusedBy(e *engine) bool { return c.course.Refuser(e.live) }
 
 // spared returns the engines that a call must leave alone for now, because it may have crashed two others. The caller
 // holds the lock.
@@ -109,14 +109,14 @@ func (f *fleet) lacksSpare(c *call) bool {
 // restrict tells the scheduler which ranks a call may use and prefers, and returns the engines that have such ranks. If only is set,
 // the call may use only its ranks. The caller holds the lock.
 func (f *fleet) restrict(r *policy.Request, c *call, only *placement) (usable []*engine) {
-	excluded := f.excluded(c)
+	now, excluded := time.Now(), f.excluded(c)
 	// After a second crash, it matters more to part from the other suspects than to load the stream's blocks.
 	loads := c.answered() && c.origin.store != "" && (c.course.Crashes() < 2 || f.cfg.MaxCrashes == 0)
 	excluded = append(excluded, f.spared(c)...)
 	for _, e := range f.engines {
 		serves := (e.ready() || c.api.prompt == nil) && !slices.Contains(excluded, e)
 		for _, rank := range e.ranks {
-			stance := c.course.Stance(rank.target())
+			stance := c.course.Stance(now, rank.target())
 			elsewhere := only != nil && rank != only.decoder && rank != only.prefiller
 			if !serves || elsewhere || stance >= failover.Barred {
 				r.Exclude = append(r.Exclude, rank.instance)
@@ -135,15 +135,13 @@ func (f *fleet) restrict(r *policy.Request, c *call, only *placement) (usable []
 }
 
 // route asks the scheduler for the instances of a call's next attempt. For a switch, warm is the placement of its warm-up. If the
-// placement is nil, the decision is a refusal. Otherwise the caller must pass the placement to finish.
+// placement is nil, the decision is a refusal. Otherwise the caller must pass the placement to finish. The caller holds the lock.
 func (f *fleet) route(c *call, purpose failover.Purpose, warm *placement) (*placement, policy.Decision) {
 	r, splits := c.description, f.cfg.Protocol.splits(c.request)
 	if c.answered() {
 		tokens := c.stream.Tokens()
 		r.Begun, r.Tokens, r.MaxOutput = true, r.Tokens+tokens, max(r.MaxOutput-tokens, 0)
 	}
-	f.mu.Lock()
-	defer f.mu.Unlock()
 	usable := f.restrict(&r, c, warm)
 	// A continuation without the plugin cannot be split, because a chat's tokens are sent in place of the transfer parameters. Nor is a
 	// continuation split if a decoder has its blocks or can load them from the store, or if no prefiller is usable.
@@ -219,10 +217,11 @@ func (f *fleet) prospect(c *call, d policy.Decision) failover.Prospect {
 		_, fixed := s.Source.(discover.Target)
 		return !fixed
 	})
+	excluded := f.excluded(c)
 	switch {
 	case c.drill != nil && !f.anyFits(c), !dynamic && f.lacksSpare(c):
 		return failover.Hopeless
-	case d.Unpaired, slices.ContainsFunc(f.engines, func(e *engine) bool { return e.paused() && !slices.Contains(f.excluded(c), e) }):
+	case d.Unpaired, slices.ContainsFunc(f.engines, func(e *engine) bool { return e.paused() && !slices.Contains(excluded, e) }):
 		return failover.Resuming
 	case dynamic || slices.ContainsFunc(f.engines, func(e *engine) bool { return e.role != policy.Prefill && !c.refusedBy(e) }):
 		return failover.Unknown
@@ -283,7 +282,12 @@ func (f *fleet) failed(a *attempt, cause *failure, course *failover.Request, rec
 	d := a.describeFailure(cause)
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	record(course, time.Now(), a.tracked, d)
+	now := time.Now()
+	known := d.Cause == failover.Overloaded && d.Targets[0].Instance.Full(now)
+	record(course, now, a.tracked, d)
+	if known && f.cfg.ProbeInterval <= liveness.FullTime { // the next regular check is soon enough
+		return
+	}
 	cautious := course.Cautious(true) // its next attempt waits until instances have passed a check
 	for _, e := range f.engines {
 		if involved := e == a.decoder.engine || a.prefiller != nil && e == a.prefiller.engine; involved || cautious {

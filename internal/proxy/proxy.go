@@ -113,9 +113,10 @@ type Proxy struct {
 
 	tokenChecks *tokenChecks
 
-	requests, buffered, bodies, tokenizing *semaphore.Weighted
-	records                                *recordPool
-	stopping                               atomic.Bool
+	requests, bodies, tokenizing *semaphore.Weighted
+	buffered                     *pool
+	records                      *recordPool
+	stopping                     atomic.Bool
 
 	serving           context.Context // ends with Interrupt
 	interrupt, cancel context.CancelFunc
@@ -125,7 +126,7 @@ type Proxy struct {
 // New returns a proxy, which begins to look for its engines. The caller must close it.
 func New(cfg Config) *Proxy {
 	p := &Proxy{cfg: cfg, mux: http.NewServeMux(), tokenChecks: newTokenChecks(), requests: semaphore.NewWeighted(cfg.MaxRequests),
-		buffered: semaphore.NewWeighted(cfg.MaxBuffered), bodies: semaphore.NewWeighted(bodyQuota(cfg.MaxBuffered)),
+		buffered: newPool(cfg.MaxBuffered), bodies: semaphore.NewWeighted(bodyQuota(cfg.MaxBuffered)),
 		tokenizing: semaphore.NewWeighted(int64(runtime.GOMAXPROCS(0)))}
 	p.transport = &http.Transport{
 		DialContext:            p.cfg.dial,
@@ -141,6 +142,7 @@ func New(cfg Config) *Proxy {
 	p.records.onDrop = p.metrics.addRecords(p.records).Inc
 	p.fleet = newFleet(&p.cfg, p.transport, p.metrics)
 	p.metrics.registry.MustRegister(instanceCollector{p.fleet}, certmetric.Of(cfg.Certificate))
+	p.metrics.addUsage(p)
 	p.routes()
 	p.serving, p.interrupt = context.WithCancel(context.Background())
 	ctx, cancel := context.WithCancel(context.Background())

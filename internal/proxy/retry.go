@@ -12,56 +12,70 @@ import (
 	"github.com/serry-project/serry/internal/proxy/policy"
 )
 
-// pollInterval is how often a request that waits asks its state machine again.
-const pollInterval = 20 * time.Millisecond
+// nextStep is what a call does next. If its step is Try, and it has neither a placement nor starts again, the
+// scheduler has rejected it.
+type nextStep struct {
+	step        failover.Step
+	placed      *placement
+	decision    policy.Decision
+	startsAgain bool
+}
+
+// next asks the call's state machine and the scheduler. The caller holds the fleet's lock, so a call that must wait
+// misses no change.
+func (c *call) next(now time.Time, purpose failover.Purpose) (n nextStep) {
+	f := c.proxy.fleet
+	n.step = c.course.Next(now)
+	if n.step == failover.Try {
+		n.placed, n.decision = f.route(c, purpose, nil)
+		if n.decision.Refusal != policy.NoInstance {
+			return n
+		}
+		n.startsAgain = c.mayStartAgain() && f.couldStart(c)
+		if n.startsAgain {
+			return n
+		}
+		n.step = c.course.Unplaced(now, f.prospect(c, n.decision))
+	}
+	if n.step == failover.Wait {
+		c.enlist(now)
+	}
+	return n
+}
 
 // attempts carries out the steps of the call's state machine, until an instance has finished the answer or the call has failed.
 func (c *call) attempts(ctx context.Context) *failure {
-	p := c.proxy
 	var last, refusal *failure
 	for {
-		var step failover.Step
-		p.fleet.decide(func(now time.Time) { step = c.course.Next(now) })
-		if step == failover.Try {
-			continues := c.answered() || c.replaysForOuter()
-			placed, decision := p.fleet.route(c, either(continues, failover.Continue, failover.Start), nil)
-			if placed != nil {
-				last = c.follow(c.newAttempt(ctx, placed))
-				if final, f := c.final(last); final {
-					return f
-				}
-				refusal = either(last.refusal, last, refusal)
-				if continues && c.stream == nil && c.outer == "" { // it has started again
-					refusal = nil
-				}
-				continue
+		var n nextStep
+		continues := c.answered() || c.replaysForOuter()
+		c.proxy.fleet.decide(func(now time.Time) { n = c.next(now, either(continues, failover.Continue, failover.Start)) })
+		switch {
+		case n.placed != nil:
+			last = c.follow(c.newAttempt(ctx, n.placed))
+			if final, f := c.final(last); final {
+				return f
 			}
-			if stuck := c.holdsBack() && decision.Refusal == policy.NoInstance; stuck && p.fleet.couldStart(c) && c.startAgain() {
+			refusal = either(last.refusal, last, refusal)
+			if continues && c.stream == nil && c.outer == "" { // it has started again
 				refusal = nil
-				continue
 			}
-			if decision.Refusal == policy.NoInstance {
-				p.fleet.decide(func(now time.Time) { step = c.course.Unplaced(now, p.fleet.prospect(c, decision)) })
+		case n.startsAgain:
+			c.startAgain()
+			refusal = nil
+		case n.step == failover.Wait:
+			if f := c.sleep(ctx); f != nil {
+				return f
 			}
-			if step != failover.Wait && step != failover.Exhausted {
-				return c.unplaced(decision, cmp.Or(refusal, last))
-			}
-		}
-		switch step {
-		case failover.Exhausted:
+		case n.step == failover.Exhausted:
 			return last
-		case failover.Crashing:
+		case n.step == failover.Crashing:
 			return c.crashing(last)
-		case failover.OwnError:
+		case n.step == failover.OwnError:
 			last.own = true
 			return last
-		}
-		select {
-		case <-time.After(pollInterval):
-		case <-p.serving.Done():
-			return stopping()
-		case <-ctx.Done():
-			return p.ended(ctx.Err())
+		default:
+			return c.unplaced(n.decision, cmp.Or(refusal, last))
 		}
 	}
 }

@@ -21,6 +21,7 @@ type InstanceStatus struct {
 	Moving       bool        `json:"moving"` // its streams move to other instances
 	Hung         bool        `json:"hung"`
 	Paused       bool        `json:"paused"`
+	Unready      bool        `json:"unready,omitempty"` // its pod fails its readiness probe
 	Suspect      bool        `json:"suspect"`
 	Problem      string      `json:"problem,omitempty"`
 	Requests     int         `json:"requests"` // in flight, on all ranks of the engine
@@ -54,6 +55,7 @@ func (f *fleet) status() []InstanceStatus {
 		state := e.live.State()
 		s.State, s.Hung, s.Paused = state.String(), state == liveness.Hung, state == liveness.Paused
 		s.Moving, s.Store, s.FeaturesOff = e.moving.Load(), e.store, e.featuresOff
+		s.Unready = e.live.Unready
 		s.Peers, s.Unprotected = f.protection(e)
 		if f.cfg.Router {
 			s.Router, s.Plugin = true, s.Unprotected == ""

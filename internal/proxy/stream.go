@@ -29,6 +29,8 @@ type eventReader struct {
 	checked    int // the length of the complete lines at the start of buffer
 	searched   int // how much of buffer has been searched for line ends
 	unfiltered int // the end of the last heartbeat in buffer
+	lines      lineEnds
+	value      span // the data of the event that has not ended yet
 	err        error
 
 	events   int      // the number of data events, not counting [DONE] and the preamble
@@ -63,8 +65,14 @@ const wrappingBytes = 64 << 10
 func (r *eventReader) next() ([]byte, *failure) {
 	r.beats.latest = r.beats.latest[:0]
 	r.buffer = r.memory.shrink(r.buffer[:copy(r.buffer, r.buffer[r.whole:])])
+	r.value = r.value.shifted(-r.whole)
 	r.whole, r.checked, r.searched = 0, r.checked-r.whole, r.searched-r.whole
 	for r.whole == 0 {
+		if r.err == io.EOF {
+			if f := r.endEvent(); f != nil {
+				return nil, f
+			}
+		}
 		if r.err == io.EOF && r.ending { // accept a last event that lacks its final empty line
 			r.whole, r.done = r.checked, true
 			break
@@ -79,6 +87,9 @@ func (r *eventReader) next() ([]byte, *failure) {
 			return nil, readFailure(r.from, r.err)
 		}
 		r.fill()
+		if !r.lines.begun { // it has only part of a byte order mark
+			continue
+		}
 		if f := r.scan(); f != nil {
 			return nil, f
 		}
@@ -98,7 +109,7 @@ func (r *eventReader) fill() {
 	}
 	var n int
 	n, r.err = r.body.Read(r.buffer[len(r.buffer):cap(r.buffer)])
-	r.buffer = r.buffer[:len(r.buffer)+n]
+	r.buffer = r.lines.normalize(r.buffer[:len(r.buffer)+n], len(r.buffer))
 }
 
 func (r *eventReader) scan() *failure {
@@ -108,15 +119,14 @@ func (r *eventReader) scan() *failure {
 			r.searched = len(r.buffer)
 			return nil
 		}
-		line := bytes.TrimSuffix(r.buffer[r.checked:r.searched+n], []byte("\r"))
+		start := r.checked
+		line := bytes.TrimSuffix(r.buffer[start:r.searched+n], []byte("\r"))
 		r.searched += n + 1
 		r.checked = r.searched
 		name, value, _ := bytes.Cut(line, []byte(":"))
 		switch string(name) {
 		case "data":
-			if f := r.data(bytes.TrimSpace(value)); f != nil {
-				return f
-			}
+			r.addData(span{start, start + len(line)}, len(value))
 		case "":
 			if bytes.HasPrefix(line, []byte(resume.ChunkNote)) {
 				r.chunks++
@@ -128,14 +138,37 @@ func (r *eventReader) scan() *failure {
 			} else if string(line) == resume.MixedNote { // it outranks the engine's error that follows, which may be a 4xx
 				r.reported = blame(r.from, http.StatusServiceUnavailable, "instance_error", "says that "+resume.MixedVersions, nil)
 			}
-		case "event", "id", "retry":
-		default:
-			return invalidResponse(r.from, "a line of the stream is not a server-sent event")
-		}
+		} // a reader must ignore the fields that it does not know
 		if len(line) == 0 {
+			if f := r.endEvent(); f != nil {
+				return f
+			}
 			r.whole, r.done = r.checked, r.ending
 		}
 	}
+}
+
+// addData takes the latest line, whose value has the given length.
+func (r *eventReader) addData(line span, length int) {
+	value := span{line.end - length, line.end}
+	if r.value.end == 0 {
+		r.value = value
+		return
+	}
+	if r.unfiltered > r.value.end { // that heartbeat moves
+		r.unfiltered = r.checked
+	}
+	r.value.end = joinData(r.buffer[:r.checked], r.value.end, line.start, value)
+}
+
+// endEvent reads the data of an event that has ended, if it has any.
+func (r *eventReader) endEvent() *failure {
+	value := r.value
+	if value.end == 0 {
+		return nil
+	}
+	r.value = span{}
+	return r.data(bytes.TrimSpace(r.buffer[value.start:value.end]))
 }
 
 func (r *eventReader) data(value []byte) *failure {

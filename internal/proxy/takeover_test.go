@@ -28,7 +28,7 @@ import (
 )
 
 // stepper answers the requests of an instance with the plugin. It never waits for its reader. Token i of its model has the text
-// "WEIGHTSi ", and it sends keep-alive comments while it has none.
+// "WEIGHTSi ", and it sends keep-alive comments while it has none. It wraps an answer that is not streamed if the proxy asks for that.
 type stepper struct {
 	*server
 	weights atomic.Value
@@ -45,6 +45,8 @@ func (s *stepper) generate(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	streamed, resumed := body.Get("stream").Bool(), body.Get(resume.Field)
+	wraps := strings.HasSuffix(r.Header.Get(resume.Header), resume.WholeSuffix)
+	w.Header().Set(resume.WholeHeader, either(wraps, resume.Protocol, ""))
 	w.Header().Set(resume.Header, resume.Protocol)
 	w.Header().Set(resume.NotesHeader, r.Header.Get(resume.NotesHeader))
 	w.Header().Set("Content-Type", either(streamed, eventStream, jsonType))
@@ -65,7 +67,7 @@ func (s *stepper) generate(w http.ResponseWriter, r *http.Request) {
 			token = replayed[i].Get("text").Str
 		} else {
 			for i >= s.allowed.Load() && s.deaths.Load() == born && r.Context().Err() == nil {
-				send(": keep-alive")
+				send(either(wraps, resume.HeartbeatNote+"0.0", ": keep-alive"))
 				time.Sleep(5 * time.Millisecond)
 			}
 			if s.deaths.Load() != born || r.Context().Err() != nil {
@@ -77,7 +79,16 @@ func (s *stepper) generate(w http.ResponseWriter, r *http.Request) {
 			send(`: serry chunk 1 {"text":%q,"pad":%q}`, token, strings.Repeat(" ", int(body.Get("logprobs").Int())))
 		}
 		all += token
-		send(`data: {"id":"%d","choices":[{"index":0,"text":%q}]}`, id, token)
+		if !wraps {
+			send(`data: {"id":"%d","choices":[{"index":0,"text":%q}]}`, id, token)
+		}
+	}
+	if wraps {
+		status, final := http.StatusOK, fmt.Sprintf(`{"choices":[{"text":%q}]}`, all)
+		if code := body.Get("fails_with"); code.Exists() {
+			status, final = int(code.Int()), `{"error":{"message":"its own","code":"own"}}`
+		}
+		send(`data: {"serry_whole":{"status":%d,"headers":{"content-type":[%q]}},"body":%s}`, status, jsonType, final)
 	}
 	send("data: [DONE]")
 	if !streamed {

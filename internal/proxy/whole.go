@@ -154,23 +154,22 @@ func (a *attempt) deliver() *failure {
 	return a.writeObject(a.correctUsage(answer))
 }
 
-// startAgain drops the record of an answer that is held back, if the request can start from its beginning. A drill
-// never does, because it asks whether the answer continues.
-func (c *call) startAgain() bool {
-	if !c.holdsBack() || c.drill != nil {
-		return false
-	}
+// mayStartAgain reports whether the request can start from its beginning. A drill never does, because it asks whether
+// the answer continues.
+func (c *call) mayStartAgain() bool { return c.holdsBack() && c.drill == nil }
+
+// startAgain drops the record of an answer that is held back.
+func (c *call) startAgain() {
 	c.proxy.fleet.decide(c.course.StartAgain)
 	c.proxy.cfg.Log.Warn("an answer that is not streamed starts again", "request", c.id, "tokens", c.stream.Tokens())
 	c.metrics.continued.WithLabelValues(streamRestarted).Inc()
 	c.stream = nil
-	return true
 }
 
 // prefersStart reports whether an answer should start again after a failure. The engine's own error would only
 // recur in a continuation, unless the engine has died. Behind a router, nothing shows which engines would take it.
 func (c *call) prefersStart(a *attempt, f *failure) bool {
-	if !c.holdsBack() {
+	if !c.mayStartAgain() {
 		return false
 	}
 	c.checkRecord()
@@ -178,10 +177,9 @@ func (c *call) prefersStart(a *attempt, f *failure) bool {
 	return ownError || c.stream.Obstacle() != "" || f.refusal && c.proxy.cfg.Router
 }
 
-// couldStart reports whether a ready instance could serve the call from its beginning, but cannot continue it.
+// couldStart reports whether a ready instance could serve the call from its beginning, but cannot continue it. The
+// caller holds the lock.
 func (f *fleet) couldStart(c *call) bool {
-	f.mu.Lock()
-	defer f.mu.Unlock()
 	unfit := f.unfit(f.listedName(c.request.names))
 	return slices.ContainsFunc(f.engines, func(e *engine) bool {
 		serves := e.ready() && !slices.Contains(unfit, e)

@@ -20,6 +20,7 @@ type Target struct {
 	Replay    int
 	Group     string // equal for the ranks of one vLLM group, if the source tells groups apart
 	Lockstep  string // equal for ranks that make each step together, as those of serry-vllm serve do
+	Unready   bool   // its pod fails its readiness probe
 }
 
 // Source lists the engines that exist now.

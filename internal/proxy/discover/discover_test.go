@@ -47,7 +47,7 @@ func TestDNS(t *testing.T) {
 	}
 	targets, err := source.Targets(t.Context())
 	require.NoError(t, err)
-	require.Equal(t, []Target{{"http://10.0.0.1:80", "10.0.0.1", 9, 5, 0, "", ""}, {"http://[fd00::1]:80", "fd00::1", 9, 5, 0, "", ""}}, targets)
+	require.Equal(t, []Target{{"http://10.0.0.1:80", "10.0.0.1", 9, 5, 0, "", "", false}, {"http://[fd00::1]:80", "fd00::1", 9, 5, 0, "", "", false}}, targets)
 	for _, notFound := range []bool{true, false} {
 		addresses, failure = nil, &net.DNSError{IsNotFound: notFound}
 		_, err = source.Targets(t.Context())
@@ -67,7 +67,7 @@ func TestPods(t *testing.T) {
 			{"spec":{"containers":[{"ports":[{"name":"bootstrap","containerPort":2},{"name":"http","containerPort":1},{"name":"kv-events","containerPort":3},
 				{"name":"kv-replay","containerPort":4}]}]},"status":{"podIP":"10.0.0.1",`+ready+`}},
 			{"metadata":{"deletionTimestamp":"2026-01-01T00:00:00Z"},"status":{"podIP":"10.0.0.2",`+ready+`}},
-			{"status":{"podIP":"10.0.0.3","conditions":[{"type":"Ready","status":"False"}]}},
+			{"status":{"podIP":"10.0.0.3","phase":"Pending","conditions":[{"type":"Ready","status":"False"}]}},
 			{"metadata":{"name":"b"},"status":{"podIP":"10.0.0.4",`+ready+`}}]}`)
 	}))
 	defer api.Close()
@@ -93,7 +93,7 @@ func TestPods(t *testing.T) {
 	write("token", "new\n")
 	targets, err := pods.Targets(t.Context())
 	require.NoError(t, err)
-	require.Equal(t, []Target{{"http://10.0.0.1:1", "10.0.0.1", 2, 3, 4, "", ""}, {URL: "http://10.0.0.4:8000", Host: "10.0.0.4"}}, targets)
+	require.Equal(t, []Target{{"http://10.0.0.1:1", "10.0.0.1", 2, 3, 4, "", "", false}, {URL: "http://10.0.0.4:8000", Host: "10.0.0.4"}}, targets)
 	_, err = cluster.Pods("a=b,c in (d)", "api").Targets(t.Context())
 	require.ErrorContains(t, err, `pod b has no port named "api"`)
 }
@@ -160,7 +160,7 @@ func TestEveryRankOfAPod(t *testing.T) {
 		{URL: "http://b:8000", Host: "b"}, {URL: "http://b:8001", Host: "b"}}, targets)
 	targets, err = cluster.Pods("a=b", "rank1").Targets(t.Context())
 	require.NoError(t, err)
-	require.Equal(t, []Target{{URL: "http://b:8001", Host: "b"}}, targets)
+	require.Equal(t, []Target{{URL: "http://a:8001", Host: "a", Group: "g", Unready: true}, {URL: "http://b:8001", Host: "b"}}, targets)
 }
 
 func TestEachRankHasItsBootstrapPort(t *testing.T) {

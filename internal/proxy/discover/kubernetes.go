@@ -65,7 +65,7 @@ func NewCluster(api, namespace, account string) (*Cluster, error) {
 	return c, nil
 }
 
-// Pods returns a Source of the ready pods that match a label selector. port is the name or number of the engine's API port, or empty to
+// Pods returns a Source of the running pods that match a label selector. port is the name or number of the engine's API port, or empty to
 // detect it. The other ports are found by their names: bootstrap, kv-events and kv-replay. If port is empty, a pod with ports named rank0,
 // rank1 and so on has one engine at each of them, whose bootstrap port is bootstrap0, bootstrap1 and so on, if that exists.
 func (c *Cluster) Pods(selector, port string) Source { return &podSource{c, selector, port} }
@@ -129,21 +129,24 @@ func (s *podSource) Targets(ctx context.Context) ([]Target, error) {
 		return nil, fmt.Errorf("%s did not return a list of pods", s.pods)
 	}
 	var targets []Target
-	var lacking string // a ready pod without the port that the user has named
+	var lacking string // a pod without the port that the user has named
 	for i := range list.Items {
 		p := &list.Items[i]
+		if !p.running() {
+			continue
+		}
 		if ranks := p.rankPorts(); s.port == "" && len(ranks) > 1 {
 			for rank, port := range ranks {
 				// Readiness is ignored here, because it reflects only one rank, and the others may work without that rank.
-				if p.running() {
-					t := p.target(port)
-					t.Bootstrap = cmp.Or(p.port("bootstrap"+strconv.Itoa(rank)), t.Bootstrap)
-					targets = append(targets, t)
-				}
+				t := p.target(port)
+				t.Bootstrap = cmp.Or(p.port("bootstrap"+strconv.Itoa(rank)), t.Bootstrap)
+				targets = append(targets, t)
 			}
-		} else if port := p.apiPort(s.port); p.ready() && port != 0 {
-			targets = append(targets, p.target(port))
-		} else if p.ready() {
+		} else if port := p.apiPort(s.port); port != 0 {
+			t := p.target(port)
+			t.Unready = !p.ready()
+			targets = append(targets, t)
+		} else {
 			lacking = p.Metadata.Name
 		}
 	}
@@ -174,11 +177,11 @@ func (p *pod) rankPorts() (ports []int) {
 }
 
 func (p *pod) running() bool {
-	return p.Status.PodIP != "" && p.Metadata.DeletionTimestamp == "" && p.Status.Phase == "Running"
+	return p.Status.PodIP != "" && p.Metadata.DeletionTimestamp == "" && (p.Status.Phase == "Running" || p.ready())
 }
 
 func (p *pod) ready() bool {
-	return p.Status.PodIP != "" && p.Metadata.DeletionTimestamp == "" && slices.Contains(p.Status.Conditions, condition{"Ready", "True"})
+	return slices.Contains(p.Status.Conditions, condition{"Ready", "True"})
 }
 
 // firstPort returns the first port whose name matches, or 0.

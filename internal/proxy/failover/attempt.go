@@ -53,6 +53,12 @@ func (r *Request) Send(now time.Time, purpose Purpose, decoder, prefiller *liven
 		prefiller.Open++
 		r.charges.place(prefiller)
 	}
+	for _, in := range [...]*liveness.Instance{decoder, prefiller} {
+		if in != nil && r.fellows != nil {
+			r.fellows[in]++
+		}
+	}
+	r.fellows = nil
 	return a
 }
 

@@ -25,6 +25,15 @@
 // Only four things take a request from an instance that has not failed it: the end of the instance's run, [Attempt.Patience],
 // [Attempt.Unreachable], and a move.
 //
+// # Waiting
+//
+// A request whose step is Wait sleeps among the [Waiters], until an instance changes, a verdict comes, or one of its own times
+// has passed. If no instance of a role is ready, each one that returns wakes only its share of the requests. The others go on when
+// more have returned, or [ReturnTime] after the first.
+//
+// An instance that declines a request counts as full for a few seconds, for all requests. A request may try every instance
+// that does not. So a full fleet gets about one attempt for each instance in that time, and a few for each request.
+//
 // # Blame
 //
 // The proxy cannot know why an instance has died, so every request that was on it is a suspect. Each outage that was not announced

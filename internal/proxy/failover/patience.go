@@ -69,12 +69,14 @@ func (a *Attempt) Beats() bool { return a.beats }
 
 // Unreachable reports whether the attempt's host seems lost. listening is since when the driver has waited for a byte,
 // and zero if it is not reading. The attempt then fails as Lost, or as Unsent if it has had no heartbeat.
+// An instance that accepts connections is left to Patience. Behind a router, nothing shows that.
 func (a *Attempt) Unreachable(now, listening time.Time) bool {
 	if a.opened.IsZero() {
 		return a.hurry > 0 && now.Sub(a.sent) >= a.hurry
 	}
 	since := liveness.Latest(listening, a.Decoder.LastPause(now))
-	return a.beats && !listening.IsZero() && now.Sub(since) >= a.silence
+	silent := a.beats && !listening.IsZero() && now.Sub(since) >= a.silence
+	return silent && (a.Decoder.Router || !a.Decoder.Accepts())
 }
 
 // Hurried reports whether the attempt's answer must begin within a few seconds.

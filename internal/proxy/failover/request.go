@@ -39,7 +39,7 @@ type Step uint8
 // The steps.
 const (
 	Try        Step = iota
-	Wait            // call Next again soon
+	Wait            // add the request to the Waiters
 	NoInstance      // no instance has taken the request
 	Exhausted       // the request has used its retries, and the client gets its last error
 	Crashing        // the request has reached MaxCrashes
@@ -72,6 +72,13 @@ type Request struct {
 	latest    *liveness.Incident // its last failure, until that has turned out to be a crash
 	backoff   time.Duration
 	nextRound time.Time
+
+	fellows map[*liveness.Instance]int // where the requests went with which it has waited; nil after its next attempt
+
+	declined        time.Time // when an instance last had no room for it
+	declinedInRound bool
+	excused         bool // its present wait does not count towards the deadline
+	reopened        bool // the latest step has allowed an instance that was barred
 }
 
 // setback is the latest failure of one target, which later attempts avoid.
@@ -152,6 +159,10 @@ func (r *Request) record(now time.Time, a *Attempt, f Failure) (incidents []*liv
 	case !f.Cause.blameless() && !slices.Contains(r.accused, accused):
 		r.accused = append(r.accused, accused)
 	}
+	if f.Cause == Overloaded {
+		culprit.Declined(now)
+		r.declined, r.declinedInRound = now, true
+	}
 	if f.Cause == Stalled {
 		culprit.Stalled(now)
 	}
@@ -202,6 +213,10 @@ func (r *Request) strand(now time.Time, f Failure) {
 
 // Next decides whether the request makes an attempt now.
 func (r *Request) Next(now time.Time) Step {
+	if r.excused {
+		r.deadline = now.Add(r.Stall)
+	}
+	r.excused, r.reopened = false, false
 	if r.Waits() && r.latest != nil && r.latest.Verdict >= liveness.Crashed { // the time on a broken instance is not the request's
 		r.latest, r.deadline = nil, now.Add(r.Stall)
 	}
@@ -218,9 +233,7 @@ func (r *Request) Next(now time.Time) Step {
 	case !r.exhausted(true):
 		return Try
 	}
-	if r.Waits() {
-		r.deadline = now.Add(r.Stall)
-	}
+	r.excused = r.Waits()
 	return Wait
 }
 
@@ -240,10 +253,11 @@ const (
 // Unplaced decides what follows when Next has returned Try, but no instance could be used.
 func (r *Request) Unplaced(now time.Time, prospect Prospect) Step {
 	if r.settleForLess() {
+		r.reopened = true
 		return Wait
 	}
 	if prospect == Resuming { // the wait outlasts the pause, because a recovered pod takes some time to be listed again
-		r.deadline = now.Add(r.Stall)
+		r.deadline, r.excused = now.Add(r.Stall), true
 	}
 	undecided := r.Waits() && r.latest != nil && r.latest.Verdict == liveness.Pending
 	seeksSpare := r.Cautious(true) && now.Sub(r.failed) < r.Stall
@@ -266,7 +280,9 @@ func (r *Request) newRound(now time.Time) {
 		return
 	}
 	growth := r.backoff
+	r.declinedInRound = false
 	for i := range r.setbacks {
+		r.reopened = r.reopened || !r.setbacks[i].retried
 		r.setbacks[i].retried = true
 		if r.setbacks[i].Instance.Router { // a round asks only one of its engines
 			growth = r.backoff / 4
@@ -281,23 +297,27 @@ type Stance uint8
 
 // The stances, from the best to the worst.
 const (
-	Allowed  Stance = iota
-	Doubted         // only if no allowed target is ready: it may be about to fail
-	Avoided         // only as a last resort: it has failed the request
-	Barred          // not now
-	Excluded        // not before it restarts
+	Allowed Stance = iota
+	Crowded        // only if no allowed target is ready: it was full a moment ago
+	Doubted        // only if no better target is ready: it may be about to fail
+	Avoided        // only as a last resort: it has failed the request
+	Barred         // not now
 )
 
 // Stance returns whether the next attempt may use a target that is ready.
-func (r *Request) Stance(t Target) (stance Stance) {
+func (r *Request) Stance(now time.Time, t Target) (stance Stance) {
 	in := t.Instance
-	if in.LooksHung() {
+	switch {
+	case r.Refuser(in), in.Full(now) && r.shunsFull():
+		stance = Barred
+	case in.LooksHung(), in.Unready:
 		stance = Doubted
+	case in.Full(now):
+		stance = Crowded
 	}
 	for _, s := range r.setbacks {
 		// A dead instance counts as ready until its next check. A request that can afford to wait does not spend an attempt on it.
 		unchecked := s.incident.Verdict == liveness.Pending && (r.Waits() || r.Stage >= Answered)
-		refuses := s.cause == Refused && s.run == in.Run() && !in.Router
 		declines := (s.cause == Overloaded || s.cause == Denied) && s.run == in.Run() && r.turnedDown()
 		// An attempt that was never sent costs no retry, so only the rounds keep the request from repeating it at once.
 		awaitsRound := !s.retried && (r.Stage >= Answered || s.cause == Unsent && s.run == in.Run())
@@ -307,10 +327,9 @@ func (r *Request) Stance(t Target) (stance Stance) {
 				stance = max(stance, Doubted)
 			}
 		case s.Rank != AllRanks && s.Rank != t.Rank:
-		case refuses && !r.settlesFor(in):
-			return Excluded
 		case unchecked, declines, awaitsRound:
 			stance = max(stance, Barred)
+		case s.cause == Unsent && s.run != in.Run(): // it was down, and has returned
 		default:
 			stance = max(stance, Avoided)
 		}
@@ -318,11 +337,17 @@ func (r *Request) Stance(t Target) (stance Stance) {
 	return stance
 }
 
-// Crowd returns how many requests that are suspects of the same crashes have gone to an instance. Among targets of equal stance,
-// the driver must prefer the least crowd.
+// Refuser reports whether an instance has refused the stream, and must not get it again before it restarts.
+func (r *Request) Refuser(in *liveness.Instance) bool {
+	refused := func(s setback) bool { return s.Instance == in && s.cause == Refused && s.run == in.Run() }
+	return !in.Router && slices.ContainsFunc(r.setbacks, refused) && !r.settlesFor(in)
+}
+
+// Crowd returns how many requests have gone to an instance that are suspects of the same crashes, or have waited with
+// this one. Among targets of equal stance, the driver must prefer the least crowd.
 func (r *Request) Crowd(in *liveness.Instance) int {
 	if r.MaxCrashes == 0 {
-		return 0
+		return r.fellows[in]
 	}
-	return r.charges.crowd(in)
+	return r.fellows[in] + r.charges.crowd(in)
 }

@@ -72,8 +72,16 @@ func (r *Request) exhausted(pending bool) bool {
 
 // turnedDown reports whether the request may now go only to instances that have not declined it. Those that decline do
 // no work, so their number does not keep the request from one that would take it.
-func (r *Request) turnedDown() bool {
+func (r *Request) turnedDown() bool { return r.overloaded() || r.Stage < Answered && r.retries.denied }
+
+// overloaded reports whether the request has used its retries on instances without room.
+func (r *Request) overloaded() bool {
 	t := &r.retries
-	overloaded := t.overloads > 0 && t.used(false)+t.overloads > r.Retries
-	return r.Stage < Answered && (overloaded || t.denied)
+	return r.Stage < Answered && t.overloads > 0 && t.used(false)+t.overloads > r.Retries
+}
+
+// shunsFull reports whether the request leaves alone the instances that others have found full. Until then it may try
+// some, because room may have come free: a new request has its retries, and a stream has one attempt in each round.
+func (r *Request) shunsFull() bool {
+	return r.overloaded() || r.Stage >= Answered && r.declinedInRound
 }

@@ -32,6 +32,8 @@ type world struct {
 	engines    []*engine
 	clients    []*client
 	quarantine Quarantine
+	waiters    *Waiters[int]
+	probes     bool // the engines' pods have readiness probes
 	events     map[time.Time][]func()
 
 	failures  int
@@ -78,7 +80,31 @@ func newWorld(seed uint64, seen map[string]int) *world {
 	w.events, w.leaving, w.restarts = map[time.Time][]func(){}, map[*engine]bool{}, !w.oneIn(3)
 	w.limits = Limits{Retries: 2, MaxCrashes: 2 + w.random.IntN(2), CrashWindow: 10 * time.Second, Stall: 30 * time.Second}
 	w.limits.Silence = 3 * checkLimit
+	w.waiters, w.probes = NewWaiters(w.supply), seed/100%2 == 0
 	return w
+}
+
+func (w *world) supply(int) (s Supply) {
+	if w.router != nil {
+		return Supply{Decoders: Count{Ready: 1}}
+	}
+	for _, e := range w.engines {
+		switch {
+		case e.live.Ready():
+			s.Decoders.Ready++
+		case e.live.State() == liveness.Paused:
+			s.Decoders.Paused++
+		case !e.live.Leaving:
+			s.Decoders.Down++
+		}
+	}
+	return s
+}
+
+// publish tells the waiters of an instance's changes since the given summary, which it updates.
+func (w *world) publish(in *liveness.Instance, published *liveness.Summary) {
+	w.waiters.Observe(w.now, in, *published, false)
+	*published = in.Summary()
 }
 
 func (w *world) addGroups(groups, size int) {
@@ -100,6 +126,7 @@ func (w *world) addGroups(groups, size int) {
 func (w *world) addClient(arrives time.Duration, length int) *client {
 	c := &client{w: w, id: byte(len(w.clients)), arrives: w.now.Add(arrives), length: length}
 	c.streamed, c.fatalToken, c.hits = true, -1, map[int]bool{}
+	c.waiter = Waiter[int]{Request: &c.course, Alarm: func(at time.Time) { c.alarm = at }}
 	c.begin()
 	w.clients = append(w.clients, c)
 	return c
@@ -115,6 +142,7 @@ func (w *world) addFault() {
 		case e.condition != running:
 		case kind < 4:
 			e.crash(hung + condition(kind))
+			e.cut = lasts/tick%2 == 0
 		case kind == 4:
 			e.late = w.now.Add(lasts)
 		case kind < 7:
@@ -227,6 +255,65 @@ func (w *world) drawRooms() {
 	w.after(w.draw(12, 20), func() { old.crash(killed) })
 }
 
+// drawFullFleet draws a burst on instances of which at most one has room. A stream may lose its instance meanwhile.
+func (w *world) drawFullFleet() {
+	w.addGroups(20+w.random.IntN(20), 1)
+	w.restarts = false
+	stream, roomy := w.addClient(tick, 100), w.engines[w.random.IntN(len(w.engines))]
+	if w.oneIn(2) {
+		roomy = nil
+	}
+	lasts := w.draw(10, 20)
+	w.after(3*time.Second, func() {
+		for _, e := range w.engines {
+			e.slots, e.declinesUntil = 100, choose(e == roomy, w.now, w.now.Add(lasts))
+		}
+		if e := stream.current.engine; e != roomy {
+			e.crash(killed)
+		}
+	})
+	for range 30 + w.random.IntN(30) {
+		w.addClient(w.draw(3, 9), 5)
+	}
+	w.after(3*time.Second+lasts, func() {
+		attempts, marks := 0, len(w.engines)*int(1+lasts/liveness.FullTime)
+		for _, c := range w.clients {
+			attempts += c.sent
+		}
+		// Requests of one tick may choose the same instance before any of them has marked it, so each gets some more.
+		const rounds, each = 30, 9
+		w.require(attempts <= marks+rounds+len(w.clients)*each, "an overload was multiplied")
+	})
+}
+
+// drawReturn draws requests that wait for a whole fleet, whose instances then return seconds apart.
+func (w *world) drawReturn() {
+	w.addGroups(4+w.random.IntN(5), 1)
+	pauses, stays := w.engines[0].plugin && w.oneIn(2), w.oneIn(3)
+	w.restarts, w.limits.MaxCrashes = false, 3
+	back := choose(pauses, w.draw(20, 100), w.draw(12, 16))
+	for n, e := range w.engines {
+		e.slots, e.prefill, e.group.tolerant = 200, 1, false
+		w.after(5*time.Second, func() { e.become(choose(pauses, paused, killed), choose(pauses, 0, 1)) })
+		if pauses || !stays || n > 0 {
+			w.after(back+w.draw(0, 6), func() { e.become(running, 0) })
+		}
+	}
+	for range 120 {
+		w.addClient(choose(pauses, w.draw(8, 12), tick), 100)
+	}
+	w.after(back+19*time.Second, func() {
+		for _, e := range w.engines {
+			w.seen["spread"]++
+			w.require(len(e.jobs) <= 2*len(w.clients)/len(w.engines), "the first instance to return has got a crowd")
+		}
+		for _, c := range w.clients {
+			w.require(c.current != nil, "S3: a request still waits although instances have returned")
+			w.require(!pauses || c.sent == 1 && c.asked == 2, "a wait for a pause has caused work")
+		}
+	})
+}
+
 func (w *world) run() {
 	end := w.now.Add(horizon)
 	for active := true; active && w.violation == ""; w.now = w.now.Add(tick) {
@@ -246,10 +333,13 @@ func (w *world) run() {
 		for _, e := range w.engines {
 			if w.router == nil {
 				e.check()
+				e.probe()
+				w.publish(e.live, &e.published)
 			}
 		}
 		if w.router != nil {
 			w.router.check()
+			w.publish(w.router.live, &w.router.published)
 		}
 		active = false
 		for _, c := range w.clients {
@@ -279,7 +369,9 @@ func (c *client) unwatched() bool {
 func simulate(seed uint64, seen map[string]int, log func(...any)) string {
 	w := newWorld(seed, seen)
 	w.log = log
-	if w.oneIn(10) {
+	if seed%100 == 50 {
+		choose(w.oneIn(2), w.drawFullFleet, w.drawReturn)()
+	} else if w.oneIn(10) {
 		[]func(){w.drawDrain, w.drawRooms, w.drawOverload, w.drawRollout, w.drawLostHost}[seed%5]()
 	} else {
 		choose(seed%8 == 7, w.drawRouted, w.drawStorm)()
@@ -307,7 +399,8 @@ func TestSimulation(t *testing.T) {
 	}
 	require.Empty(t, violations)
 	for _, outcome := range []string{"continued", "started again", "moved", "overdue", "crashing", "own error", "exhausted", "no instance",
-		"less room", "unrouted", "rerouted", "ambiguous", "lost", "hurried", "long wait", "spared", "cleared"} {
+		"less room", "unrouted", "rerouted", "ambiguous", "lost", "hurried", "long wait", "spared", "cleared",
+		"spread", "declined", "unready", "blocked"} {
 		require.Positive(t, seen[outcome], outcome)
 	}
 }

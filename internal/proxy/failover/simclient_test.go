@@ -25,6 +25,11 @@ type client struct {
 	tokens          int
 	ended           bool
 
+	waiter          Waiter[int]
+	asleep          bool
+	alarm           time.Time
+	asked, attempts int // its calls of Next and of Send, with those of its repetitions
+
 	hits       map[int]bool // the failures that it has met
 	lookalikes int
 	hidden     int          // those that it has caused, and that a router has presented as failed connections
@@ -103,6 +108,14 @@ func (c *client) step() {
 
 func (c *client) place() {
 	w := c.w
+	if c.asleep && (c.alarm.IsZero() || w.now.Before(c.alarm)) {
+		c.checkSleep()
+		return
+	}
+	w.waiters.Remove(&c.waiter)
+	c.asleep, c.alarm = false, time.Time{}
+	c.asked++
+	w.require(c.asked <= 10+4*c.attempts+4*len(w.engines), "a waiting request polls")
 	step := c.course.Next(w.now)
 	if step == Try {
 		c.current = c.send(choose(c.course.Stage >= Answered, Continue, Start), w.engines)
@@ -118,7 +131,24 @@ func (c *client) place() {
 	}
 	if step != Wait {
 		c.giveUp(step)
+		return
 	}
+	c.asleep = true
+	w.waiters.Add(w.now, &c.waiter)
+}
+
+// checkSleep checks that a request which polled would not have done anything, unless it waits for its turn.
+func (c *client) checkSleep() {
+	w, polling := c.w, c.course
+	polling.setbacks = slices.Clone(polling.setbacks)
+	step := polling.Next(w.now)
+	usable := func(e *engine) bool {
+		return e.live.Ready() && !e.live.Full(w.now) && polling.Stance(w.now, Target{e.live, 0}) < Barred && !c.spares(e)
+	}
+	hasTurn := c.waiter.turn.lacksDecoder && !c.alarm.IsZero() && c.alarm.Sub(w.now) <= ReturnTime
+	awaitsRound := polling.declinedInRound && !c.alarm.IsZero() && c.alarm.Sub(w.now) <= maxBackoff
+	idle := step == Wait || step == Try && (hasTurn || awaitsRound || !slices.ContainsFunc(w.engines, usable))
+	w.require(idle, "a waiting request was not woken")
 }
 
 func (c *client) holdsBack() bool { return c.whole && c.course.Stage >= Answered }
@@ -203,7 +233,7 @@ func (c *client) spares(e *engine) bool {
 func (c *client) send(purpose Purpose, engines []*engine) *job {
 	w, best, least := c.w, (*engine)(nil), 0
 	for _, e := range engines {
-		stance := c.course.Stance(Target{e.live, 0})
+		stance := c.course.Stance(w.now, Target{e.live, 0})
 		doubt := int(stance)<<20 + choose(e.live.Suspect(w.now, AllRanks), 1<<19, 0) + c.course.Crowd(e.live)<<8 + w.random.IntN(256)
 		if usable := e.live.Ready() && stance < Barred && !c.spares(e); usable && (best == nil || doubt < least) {
 			best, least = e, doubt
@@ -217,14 +247,15 @@ func (c *client) send(purpose Purpose, engines []*engine) *job {
 	}
 	w.trace("request", c.id, "goes to", slices.Index(w.engines, best), "for purpose", purpose)
 	c.sent++
+	c.attempts++
 	w.require(c.sent == 1 || !w.healthy, "S0: a request was sent twice in a healthy fleet")
 	if len(c.deaths) >= 2 {
 		lately := func(e *engine) bool { return e.condition < raised || w.now.Sub(e.since) <= 2*checkLimit }
 		w.require(slices.ContainsFunc(best.others(), lately), "S2: a request has got the last instance after two quick crashes")
 	}
-	if w.router == nil && best.live.LooksHung() && len(c.course.setbacks) == 0 {
-		works := func(e *engine) bool { return e.live.Ready() && !e.live.LooksHung() }
-		w.require(!slices.ContainsFunc(engines, works), "S1: a new request has gone to an instance that looks hung")
+	if w.router == nil && (best.live.LooksHung() || best.live.Unready) && len(c.course.setbacks) == 0 {
+		works := func(e *engine) bool { return e.live.Ready() && !e.live.LooksHung() && !e.live.Unready }
+		w.require(!slices.ContainsFunc(engines, works), "S1: a new request has gone to an instance that looks hung or is unready")
 	}
 	j := &job{Attempt: c.course.Send(w.now, purpose, best.live, nil), client: c, engine: best, run: best.live.Run()}
 	j.from, j.position, j.waiting = c.tokens, c.tokens, w.now
@@ -254,13 +285,16 @@ func (c *client) watch(j *job) bool {
 	case !c.streamed:
 	case j.Unreachable(w.now, liveness.Latest(j.heard, j.waiting)):
 		j.hurried = !j.Beats()
+		w.require(w.router != nil || e.cut || e.condition == killed, "S1: a server that accepts connections was taken for lost")
 		w.require(e.broken() || j.hurried && !e.vllm, "S1: a host that answers was taken for lost")
 		w.seen[choose(j.hurried, "hurried", "lost")]++
 		j.fail(choose(j.hurried, Unsent, Lost))
 	case j.Patience(w.now, j.waiting) <= 0:
 		c.checkStall(j)
 		j.fail(Stalled)
-	case e.condition == frozen && j.Beats() && w.now.Sub(e.live.LastPause(w.now)) > w.limits.Silence:
+	case e.condition == frozen && !e.cut && w.router == nil && w.now.Sub(e.since) < w.limits.Stall:
+		w.seen["blocked"]++
+	case e.condition == frozen && (e.cut || w.router != nil) && j.Beats() && w.now.Sub(e.live.LastPause(w.now)) > w.limits.Silence:
 		w.require(w.now.Sub(liveness.Latest(j.heard, j.waiting)) <= w.limits.Silence, "S1: a lost host has kept a stream")
 	case e.broken() && (w.router == nil || j.Beats() || !j.first.IsZero()):
 		// The checks that pass after a hang, and the reports of an engine that hung while it was idle, take some time.

@@ -32,15 +32,19 @@ type engine struct {
 
 	room int // if it is not 0, the engine is smaller than the others, and continues streams only up to this token
 
-	condition condition
-	since     time.Time
-	failure   int // numbers the event that has broken it
-	jobs      []*job
-	late      time.Time // until then, it answers checks after lateDelay
-	full      time.Time // until then, other clients take all slots that become free
-	moving    bool
-	disturbed time.Time // when it last had any trouble
-	idle      time.Time // when it last made a step, or had nothing to do
+	condition     condition
+	since         time.Time
+	failure       int // numbers the event that has broken it
+	jobs          []*job
+	late          time.Time // until then, it answers checks after lateDelay
+	full          time.Time // until then, other clients take all slots that become free
+	declinesUntil time.Time // until then, it answers 503
+	cut           bool      // if it is frozen, its host accepts no connections either
+	unwell        time.Time // since when its readiness probe has failed
+	published     liveness.Summary
+	moving        bool
+	disturbed     time.Time // when it last had any trouble
+	idle          time.Time // when it last made a step, or had nothing to do
 
 	progress, heard       time.Time
 	began, due, overdueAt time.Time // the running check, the next one, and the answer to an overdue one
@@ -81,6 +85,7 @@ func (e *engine) become(c condition, failure int) {
 		e.since = e.w.now
 	}
 	e.condition, e.failure, e.disturbed = c, failure, e.w.now
+	e.cut = e.cut && c == frozen
 	for _, j := range e.jobs {
 		e.affect(j)
 	}
@@ -154,6 +159,10 @@ func (e *engine) accept(j *job) {
 	case faulted:
 		j.fail(TurnedAway)
 	default:
+		if e.w.now.Before(e.declinesUntil) {
+			e.w.seen["declined"]++
+			j.fail(Overloaded)
+		}
 		e.affect(j)
 		// A rank that has hung while it was idle looks like a survivor of its group's recovery.
 		if hungIdle := e.condition == hung && e.idle.After(e.since); hungIdle && e.group.tolerant && e.plugin {
@@ -169,7 +178,7 @@ func (e *engine) accept(j *job) {
 func (e *engine) step() {
 	now, free := e.w.now, e.slots
 	troubled := e.condition != running || e.live.Leaving
-	if troubled || now.Before(e.late) {
+	if troubled || now.Before(e.late) || now.Before(e.declinesUntil) {
 		e.disturbed = now
 	}
 	unnoticed := len(e.jobs) == 0 && now.Sub(e.idle) <= tick
@@ -229,6 +238,8 @@ func (e *engine) answer() (liveness.Answer, liveness.Report) {
 		return liveness.Refused, liveness.Report{}
 	case c == raised, c == terminating && !e.plugin:
 		return liveness.BadStatus, liveness.Report{}
+	case c == frozen && e.cut:
+		return liveness.Unreachable, liveness.Report{}
 	case c == frozen, c == hung && !e.vllm && !e.plugin:
 		return liveness.Late, liveness.Report{}
 	case c == terminating:
@@ -258,6 +269,8 @@ func (e *engine) check() {
 	c := liveness.Check{Began: e.began, Now: now, Progress: e.progress, VLLM: e.vllm, Counted: e.vllm && e.hasLoad}
 	c.Answer, c.Report = e.answer()
 	switch {
+	case c.Answer == liveness.Unreachable && now.Sub(e.began) < checkLimit:
+		return
 	case c.Answer == liveness.Late || c.Answer == liveness.OK && now.Before(e.late):
 		if now.Sub(e.began) < checkLimit {
 			return
@@ -283,6 +296,16 @@ func (e *engine) check() {
 			}
 		}
 	}
+}
+
+// probe models the kubelet. SGLang's plain /health waits for a token, so a pause or a hang fails it too.
+func (e *engine) probe() {
+	passes := e.condition == running && !e.w.now.Before(e.late) || e.vllm && e.condition == paused
+	if passes || !e.w.probes {
+		e.unwell = e.w.now
+	}
+	e.live.Unready = e.w.now.Sub(e.unwell) > 3*time.Second
+	e.w.seen["unready"] += choose(e.live.Unready && e.live.Ready(), 1, 0)
 }
 
 func (e *engine) survey(c *liveness.Check) {

@@ -11,13 +11,14 @@ import (
 // router models a load balancer, which is the proxy's only instance. It goes on choosing a dead engine for a while, and
 // a hung one for ever.
 type router struct {
-	w      *world
-	live   *liveness.Instance
-	notice time.Duration
-	unfit  *engine // it refuses all continuations
-	turns  map[*client]int
-	misses map[*client]int // how often it will choose the first engine again
-	met    map[*client]int // the attempts that a broken or stalling engine has taken
+	w         *world
+	live      *liveness.Instance
+	published liveness.Summary
+	notice    time.Duration
+	unfit     *engine // it refuses all continuations
+	turns     map[*client]int
+	misses    map[*client]int // how often it will choose the first engine again
+	met       map[*client]int // the attempts that a broken or stalling engine has taken
 }
 
 // drawRouted draws a storm behind a router.

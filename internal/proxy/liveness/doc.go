@@ -34,8 +34,8 @@
 //
 //  1. Its checks fail, and it has no request to lose.
 //  2. It is vLLM, whose /health fails only if the engine is dead, and no token has come since the first miss.
-//  3. No token has come for Limits.Check, although it has running streams or cannot be reached. If its checks are only late, that time
-//     is three times as long, and the rule applies only to vLLM: SGLang's /health may wait for a long prefill, as its streams do.
+//  3. No token has come for Limits.Check, although it has running streams or cannot be reached. This rule does not apply if
+//     its checks are only late: one request can block a server's event loop, and SGLang's /health may wait for a long prefill.
 //  4. It has shown no life for Limits.Stall. Tokens, finished answers and passed checks, however late, all show life.
 //
 // Rules 2 and 3 do not apply to an instance that has said that it is paused or draining. Rule 4 then applies only if its checks

@@ -64,6 +64,7 @@ func (in *Instance) Remove() {
 	for _, i := range in.pending {
 		i.Verdict = Unrelated
 	}
+	in.verdicts += len(in.pending)
 	in.state, in.pending = Dead, nil
 	in.run++
 }
@@ -88,6 +89,7 @@ func (in *Instance) judge(ended bool, previous time.Time) {
 		worked = previous
 	}
 	in.worked = Latest(in.worked, worked)
+	undecided := len(in.pending)
 	in.pending = slices.DeleteFunc(in.pending, func(i *Incident) bool {
 		if ended || in.Faulted() {
 			if in.Faulted() || in.LastStep().After(i.at) { // the instance's failure may be a later one than the attempt's
@@ -99,6 +101,7 @@ func (in *Instance) judge(ended bool, previous time.Time) {
 		}
 		return i.Verdict != Pending
 	})
+	in.verdicts += undecided - len(in.pending)
 }
 
 // settleTime is the margin for comparing the times of an engine's steps with the proxy's own. It covers the tokens that are still

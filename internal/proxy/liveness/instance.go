@@ -28,6 +28,9 @@ const (
 	// After MaxStrikes failed requests in a row, an instance is avoided for SuspectTime, even if it passes its checks.
 	MaxStrikes  = 3
 	SuspectTime = 10 * time.Second
+
+	// FullTime is how long an instance counts as full after it has declined a request, unless it finishes one.
+	FullTime = 3 * time.Second
 )
 
 // Limits are the times after which silence has a meaning.
@@ -46,12 +49,14 @@ type Load struct {
 	Admitted time.Time // when the newest request was sent that has come through its queue
 }
 
-// Instance is the state of one instance. The driver sets Group, Leaving and Router.
+// Instance is the state of one instance. The driver sets the exported fields, except for Load.
 type Instance struct {
 	Load
-	Group   *Group // at first, a group of its own
-	Leaving bool   // an operator has drained it, or it is no longer listed
-	Router  bool   // it hides many engines, whose failures it survives
+	Group    *Group // at first, a group of its own
+	Leaving  bool   // an operator has drained it, or it is no longer listed
+	Unlisted bool   // the latter; DNS also drops a pod that fails its readiness probe
+	Unready  bool   // its pod fails its readiness probe, which shows no intent to remove it
+	Router   bool   // it hides many engines, whose failures it survives
 
 	limits   Limits
 	state    State
@@ -71,6 +76,8 @@ type Instance struct {
 
 	outage       *Outage // the one in which it has died, hung or faulted; nil once it works again
 	pending      []*Incident
+	verdicts     int // how many incidents have left pending
+	fullUntil    time.Time
 	strikes      int
 	suspectUntil time.Time
 	suspectRanks map[int]time.Time // until when each data-parallel rank is avoided
@@ -123,6 +130,7 @@ func (in *Instance) Observe(c Check) (probe bool) {
 	returned := before.Down() || faulted || c.Restarted
 	if returned && in.state == Working {
 		in.strikes, in.suspectUntil, in.suspectRanks, in.returned = 0, time.Time{}, nil, c.Now
+		in.fullUntil = time.Time{}
 		in.Group.resume(c.Now, in.outage, faulted)
 	} else if in.state == Working {
 		in.Group.progress(c.Progress)
@@ -196,7 +204,7 @@ func (in *Instance) lifeless(c Check) bool {
 	case quiet > in.limits.Stall:
 		return true
 	case c.Answer == Late:
-		return c.VLLM && in.Streaming > 0 && quiet >= maxMisses*in.limits.Check
+		return false
 	case c.Answer == BadStatus && c.VLLM && c.Progress.Before(in.firstMiss):
 		return true
 	}
@@ -229,7 +237,38 @@ func (in *Instance) Ready() bool {
 func (in *Instance) Faulted() bool { return in.state == Paused && in.report.Claim == SaysFaulted }
 
 // Stopping reports whether the instance's end was announced, so that no request is to blame for it.
-func (in *Instance) Stopping() bool { return in.Leaving || in.report.Claim == SaysDraining }
+func (in *Instance) Stopping() bool {
+	return in.Leaving && !in.droppedAsHung() || in.report.Claim == SaysDraining
+}
+
+// droppedAsHung reports whether a hang may be the reason why the instance is no longer listed.
+func (in *Instance) droppedAsHung() bool { return in.Unlisted && in.report.HasSteps && in.LooksHung() }
+
+// OwesVerdict reports whether an unlisted instance must still be checked, because a request may have hung it.
+func (in *Instance) OwesVerdict() bool { return in.droppedAsHung() && len(in.pending) > 0 }
+
+// Accepts reports whether the latest check could connect to the instance. A server that is merely blocked still does.
+func (in *Instance) Accepts() bool { return in.last.Answer != Refused && in.last.Answer != Unreachable }
+
+// Summary is what the requests that wait must learn of an instance.
+type Summary struct {
+	Standing
+	Verdicts int       // it grows with each verdict
+	Worked   time.Time // see WorksSince
+}
+
+// Standing is the part of a Summary that can concern any request.
+type Standing struct {
+	state                   State
+	run                     int
+	group                   *Group
+	ready, leaving, faulted bool
+}
+
+// Summary returns the present one.
+func (in *Instance) Summary() Summary {
+	return Summary{Standing{in.state, in.run, in.Group, in.Ready(), in.Leaving, in.Faulted()}, in.verdicts, in.worked}
+}
 
 // LastPause returns the latest time at which the instance may have been paused.
 func (in *Instance) LastPause(now time.Time) time.Time {
@@ -290,7 +329,17 @@ func (in *Instance) Strike(now time.Time, rank int) {
 }
 
 // Served records that the instance has finished a request.
-func (in *Instance) Served() { in.strikes = 0 }
+func (in *Instance) Served() { in.strikes, in.fullUntil = 0, time.Time{} }
+
+// Declined records that the instance has had no room for a request. A router may choose another engine next time.
+func (in *Instance) Declined(now time.Time) {
+	if !in.Router {
+		in.fullUntil = now.Add(FullTime)
+	}
+}
+
+// Full reports whether a request has lately found no room on the instance.
+func (in *Instance) Full(now time.Time) bool { return now.Before(in.fullUntil) }
 
 // Suspect reports whether requests should go to a rank only if no other one is ready.
 func (in *Instance) Suspect(now time.Time, rank int) bool {

@@ -19,7 +19,7 @@ func TestMissedChecks(t *testing.T) {
 		"killed":              {NoClaim, Refused, Load{}, false, 1},
 		"dead engine":         {NoClaim, BadStatus, whole, false, 3},
 		"lost host":           {NoClaim, Unreachable, whole, false, 5},
-		"frozen with streams": {NoClaim, Late, streams, false, 15},
+		"frozen with streams": {NoClaim, Late, streams, false, 101},
 		"frozen without":      {NoClaim, Late, whole, false, 101},
 		"loaded":              {NoClaim, Late, streams, true, 0},
 		"failing with tokens": {NoClaim, BadStatus, whole, true, 0},
@@ -81,4 +81,16 @@ func TestFaultCountsOnceForARankThatIsLeftBehind(t *testing.T) {
 		say(stuck, 210, SaysFaulted)
 		require.NotSame(t, first.Outage, stuck.Report(at(210), at(201), stuck.Run()).Outage, "it has worked in between")
 	}
+}
+
+func TestHangThatDropsAnInstanceFromDNSIsNoPlannedEnd(t *testing.T) {
+	in, now := New(Limits{Stall: time.Minute, Check: 5 * time.Second}), time.Unix(1000, 0)
+	in.Observe(Check{Began: now, Now: now, Report: Report{At: now, HasSteps: true}})
+	in.Leaving, in.Unlisted = true, true
+	require.True(t, in.Stopping())
+	later := now.Add(30 * time.Second)
+	in.Observe(Check{Began: later, Now: later, Report: Report{At: later, HasSteps: true, Silence: 29 * time.Second}})
+	require.False(t, in.Stopping())
+	in.Report(later, now, in.Run())
+	require.True(t, in.OwesVerdict())
 }
