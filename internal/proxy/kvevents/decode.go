@@ -35,8 +35,8 @@ type Decoder struct {
 	hasRank bool
 }
 
-// Decode returns the events of one msgpack batch. It leaves out those of unknown types and of other cache groups. With an error,
-// it still returns the events that it has understood.
+// Decode returns the events of one msgpack batch. It leaves out those of unknown types, of other cache groups and
+// of caches outside the engine. With an error, it still returns the events that it has understood.
 func (d *Decoder) Decode(payload []byte) (events []prefix.Event, err error) {
 	r := reader{rest: payload}
 	fields := r.array()
@@ -53,6 +53,9 @@ func (d *Decoder) Decode(payload []byte) (events []prefix.Event, err error) {
 			r.skip()
 			continue
 		}
+		if e.external {
+			continue
+		}
 		if e.fullAttention && !d.chosen {
 			d.group, d.chosen = e.group, true
 		}
@@ -64,6 +67,7 @@ func (d *Decoder) Decode(payload []byte) (events []prefix.Event, err error) {
 	for i := range all {
 		if e := &all[i]; e.Kind == prefix.Cleared || e.Kind != 0 && (!e.grouped || e.group == d.group) {
 			e.Salt = cmp.Or(e.Salt, e.extraSalt())
+			e.Copies = e.announcesCopies()
 			events = append(events, e.Event)
 		}
 	}
@@ -79,6 +83,19 @@ type event struct {
 	group                  uint64
 	grouped, fullAttention bool
 	extra                  []string // the strings among the first block's extra keys
+
+	// external is set if the blocks are in a store beside the engine. Other engines can load them too,
+	// and their eviction may never be announced.
+	external bool
+}
+
+// announcesCopies reports whether each block of the event will get a removal of its own.
+//
+// vLLM, which alone names cache groups, keeps a second copy of a block that it computes again. It can also
+// repeat the events of a cache hit, but those start at the prompt's first block. A copy that is taken for
+// such a repetition is only forgotten too early, while the opposite mistake would keep a block for ever.
+func (e *event) announcesCopies() bool {
+	return e.Kind == prefix.Stored && e.Medium == prefix.Device && e.grouped && e.HasParent
 }
 
 // extraSalt returns vLLM's cache salt, which follows the adapter's name in the extra keys.
@@ -212,12 +229,21 @@ func (r *reader) field(e *event, name string) {
 		kind := read(r, msgp.ReadStringBytes)
 		e.fullAttention = kind == "full_attention" || kind == "mla_attention" || kind == "sink_full_attention"
 	case "medium":
-		switch medium := strings.ToUpper(read(r, msgp.ReadStringBytes)); {
+		name := read(r, msgp.ReadStringBytes)
+		switch medium := strings.ToUpper(name); {
+		case name == "cpu", name == "EXTERNAL": // vLLM's connectors to stores; its own host memory is "CPU"
+			e.external = true
 		case strings.HasPrefix(medium, "CPU"):
 			e.Medium = prefix.Host
 		case medium != "GPU":
 			e.Medium = prefix.Disk
 		}
+	case "ownership": // names a storage backend
+		e.external = true
+		r.skip()
+	case "locality":
+		locality := read(r, msgp.ReadStringBytes)
+		e.external = e.external || locality == "REMOTE"
 	case "extra_keys": // one entry for each block; a cache salt is in the first
 		for i, n := 0, r.array(); i < n; i++ {
 			e.Scoped = e.Scoped || i == 0 && !r.is(msgp.NilType)

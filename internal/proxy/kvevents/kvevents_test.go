@@ -111,6 +111,62 @@ func TestScopesWithTheSameTokens(t *testing.T) {
 	}
 }
 
+// indexAfter returns the number of keys in an index after events for the blocks 1 and 2 of a prompt.
+func indexAfter(t *testing.T, events ...map[string]any) int {
+	x, d := prefix.NewIndex(10), Decoder{}
+	x.Reset(true)
+	for _, e := range events {
+		decoded, err := d.Decode(batch(e))
+		require.NoError(t, err)
+		for i := range decoded {
+			x.Apply(&decoded[i])
+		}
+	}
+	return x.Len()
+}
+
+// blockEvent returns an event for block 1 or 2 of a prompt. fields alternates names and values.
+func blockEvent(kind string, block int, fields ...any) map[string]any {
+	e := map[string]any{"type": kind, "block_hashes": []any{block}, "medium": "GPU"}
+	if kind == "BlockStored" {
+		e["token_ids"], e["block_size"] = make([]int32, prefix.Block), prefix.Block
+		if block > 1 {
+			e["parent_block_hash"] = block - 1
+		}
+	}
+	for i := 0; i < len(fields); i += 2 {
+		e[fields[i].(string)] = fields[i+1]
+	}
+	return e
+}
+
+func TestBlocksOutsideTheEngineAreNotIndexed(t *testing.T) {
+	for _, outside := range [][]any{
+		{"medium", "cpu"},
+		{"medium", "EXTERNAL"},
+		{"medium", "CPU_PINNED", "ownership", "kvcr"},
+		{"medium", "STORAGE", "locality", "REMOTE"},
+	} {
+		require.Zero(t, indexAfter(t, blockEvent("BlockStored", 1, outside...)), outside)
+		own := blockEvent("BlockStored", 1, "medium", "CPU", "ownership", nil, "locality", "LOCAL")
+		require.Equal(t, 1, indexAfter(t, own, blockEvent("BlockRemoved", 1, outside...)), outside)
+	}
+}
+
+func TestBlockStaysUntilItsLastCopyIsRemoved(t *testing.T) {
+	vllm := func(kind string, block int) map[string]any { return blockEvent(kind, block, "group_idx", 0) }
+	first, second, removal := vllm("BlockStored", 1), vllm("BlockStored", 2), vllm("BlockRemoved", 2)
+	require.Equal(t, 2, indexAfter(t, first, second, second, removal))
+	require.Equal(t, 1, indexAfter(t, first, second, second, removal, removal))
+
+	hit := vllm("BlockStored", 1)
+	hit["block_hashes"], hit["token_ids"] = []any{1, 2}, make([]int32, 2*prefix.Block)
+	require.Equal(t, 1, indexAfter(t, first, second, hit, removal), "a cache hit makes no copy")
+
+	sglang := blockEvent("BlockStored", 2)
+	require.Equal(t, 1, indexAfter(t, first, sglang, sglang, removal), "a radix tree has no copies")
+}
+
 func FuzzDecode(f *testing.F) {
 	f.Add(golden)
 	f.Add(batch([]any{"BlockStored", []any{1, 2}, nil, []any{1, 2, 3, 4}, 2}))
@@ -213,6 +269,39 @@ func TestGapsAndRestarts(t *testing.T) {
 	replay(0)
 	send(t, live, 0)
 	j.expect(t, "reset true", "0")
+}
+
+// ZeroMQ drops messages in the middle of a long replay, at its end, and with or without the end marker.
+func TestReplayWithGapsIsCompleted(t *testing.T) {
+	publisher, replayer := listen(t), listen(t)
+	j, done := make(journal, 3*highWaterMark), make(chan struct{})
+	ctx, cancel := context.WithCancel(t.Context())
+	go func() {
+		Subscribe(ctx, []Publisher{{publisher.Addr().String(), replayer.Addr().String(), AnyRank}}, j)
+		close(done)
+	}()
+	defer func() { cancel(); <-done }()
+	live, _ := accept(t, publisher, zmq4.Pub)
+	j.expect(t, "reset true")
+	var next uint64
+	replay := func(count int, last ...uint64) {
+		c, request := accept(t, replayer, zmq4.Router)
+		require.Equal(t, binary.BigEndian.AppendUint64(nil, next), request[1])
+		for range count {
+			send(t, c, next)
+			j.expect(t, fmt.Sprint(next))
+			next++
+		}
+		for _, n := range last { // on a busy machine, the subscriber may have left already
+			_ = c.SendMsg(zmq4.NewMsgFrom(nil, binary.BigEndian.AppendUint64(nil, n), batch()))
+		}
+	}
+	replay(2, 5)
+	replay(highWaterMark)
+	replay(highWaterMark, endOfReplay)
+	replay(1, endOfReplay)
+	send(t, live, next)
+	j.expect(t, fmt.Sprint(next))
 }
 
 func TestAnotherRanksPublisherIsLeft(t *testing.T) {

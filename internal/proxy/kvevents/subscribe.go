@@ -16,6 +16,12 @@ import (
 const (
 	redialDelay = 500 * time.Millisecond
 	endOfReplay = math.MaxUint64
+
+	// highWaterMark is the number of messages that ZeroMQ queues for a peer. vLLM 0.32 drops any further
+	// ones of a replay, which may include the end marker.
+	highWaterMark = 1000
+	// dropSilence is the silence after which the rest of a longer replay is asked for again.
+	dropSilence = 250 * time.Millisecond
 )
 
 // Sink receives the events of an engine subscription. All calls come from one goroutine.
@@ -122,29 +128,48 @@ func (s *subscription) apply(sequence uint64, payload []byte) {
 	s.sink.Apply(events)
 }
 
+// replay applies the batches from s.next on that the engine still has. It asks again for as long as the
+// answers bring new batches, and may be incomplete.
 func (s *subscription) replay(ctx context.Context) {
-	if s.Replay == "" {
+	for s.Replay != "" && ctx.Err() == nil {
+		from := s.next
+		complete, err := s.request(ctx)
+		if !complete && s.next > from {
+			continue
+		}
+		if err != nil && ctx.Err() == nil {
+			s.sink.Failed(err)
+		}
 		return
-	}
-	if err := s.request(ctx); err != nil && ctx.Err() == nil {
-		s.sink.Failed(err)
 	}
 }
 
-func (s *subscription) request(ctx context.Context) error {
+// request asks for one replay, and applies it up to its first gap. A gap before the first batch is final,
+// because the engine no longer has those batches.
+func (s *subscription) request(ctx context.Context) (complete bool, err error) {
 	c, err := dial(ctx, s.Replay, zmq4.Dealer)
 	if err != nil {
-		return err
+		return false, err
 	}
 	defer c.close()
-	if err := c.SendMsg(zmq4.NewMsgFrom(nil, binary.BigEndian.AppendUint64(nil, s.next))); err != nil {
-		return err
+	from := s.next
+	if err := c.SendMsg(zmq4.NewMsgFrom(nil, binary.BigEndian.AppendUint64(nil, from))); err != nil {
+		return false, err
 	}
-	for {
-		_ = c.tcp.SetDeadline(time.Now().Add(timeout))
+	for received := 0; ; received++ {
+		wait := timeout
+		if received >= highWaterMark {
+			wait = dropSilence
+		}
+		_ = c.tcp.SetDeadline(time.Now().Add(wait))
 		sequence, payload, err := receive(c)
-		if err != nil || sequence == endOfReplay {
-			return err
+		switch {
+		case err != nil:
+			return false, err
+		case sequence == endOfReplay:
+			return received < highWaterMark, nil
+		case sequence > s.next && s.next > from:
+			return false, nil
 		}
 		s.apply(sequence, payload)
 	}

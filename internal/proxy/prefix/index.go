@@ -48,6 +48,9 @@ type Event struct {
 	Scoped    bool   // the blocks belong to an adapter or a cache salt
 	Adapter   string // the LoRA adapter, if the event names it
 	Salt      string // the cache salt, if the event names it
+
+	// Copies says that blocks which the device already has are further copies, each with its own removal.
+	Copies bool
 }
 
 // block is a KV block that the engine's events have reported.
@@ -55,6 +58,7 @@ type block struct {
 	end   position
 	keys  []Key // the keys of the prefixes that end inside this block
 	media Medium
+	spare uint32 // the number of copies on the device besides the first
 }
 
 // Routed is a prompt that was sent to the engine.
@@ -202,8 +206,8 @@ func (x *Index) Abandoned(r *Routed) {
 	}
 }
 
-// Apply applies an event, and is idempotent. It returns false if the index does not follow events, or if it cannot tell to which prefix the
-// event's blocks belong.
+// Apply applies an event. It returns false if the index does not follow events, or if it cannot tell to which prefix the
+// event's blocks belong. Storing a block again changes nothing, unless the event has Copies.
 func (x *Index) Apply(e *Event) bool {
 	if !x.fed {
 		return false
@@ -229,7 +233,11 @@ func (x *Index) remove(hash uint64, medium Medium) {
 	if !ok {
 		return
 	}
-	b.media &^= medium
+	if medium == Device && b.spare > 0 {
+		b.spare--
+	} else {
+		b.media &^= medium
+	}
 	if b.media != 0 {
 		x.blocks[hash] = b
 		return
@@ -247,6 +255,9 @@ func (x *Index) store(e *Event) bool {
 	known := 0
 	for _, h := range e.Hashes {
 		if b, ok := x.blocks[h]; ok {
+			if e.Copies && b.media&Device != 0 {
+				b.spare++
+			}
 			b.media |= e.Medium
 			x.blocks[h] = b
 			known++
@@ -274,7 +285,7 @@ func (x *Index) store(e *Event) bool {
 			}
 		}
 		if _, ok := x.blocks[h]; !ok {
-			x.blocks[h] = block{at, keys[first:], e.Medium}
+			x.blocks[h] = block{end: at, keys: keys[first:], media: e.Medium}
 			for _, k := range keys[first:] {
 				x.report(k)
 			}
