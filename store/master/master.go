@@ -60,6 +60,7 @@ func (m *Master) start(ctx context.Context) (err error) {
 	}
 	m.channel = protocol.Channel(secret, cfg.TLS)
 	listen := peernet.Config{Listen: []string{cfg.Listen}, SocketDir: knob.SocketDir.Value(), Log: cfg.Log}
+	listen.Awaited = &m.channel
 	if cfg.Etcd != "" {
 		if listen.Via, err = m.openElection(ctx); err != nil {
 			return fmt.Errorf("etcd %s: %w", redact.URL(cfg.Etcd), err)

@@ -29,6 +29,9 @@ type Config struct {
 	// SocketDir holds the Unix socket, for containers that share no network namespace (default: an abstract socket).
 	SocketDir string
 	Log       *slog.Logger
+	// Awaited is a channel that may open later. Until then its diallers complete TLS, and are refused inside
+	// it. Those of release 0.5.0 take every alert of TLS for a permanent failure.
+	Awaited *ChannelConfig
 
 	TestHost uint64 // replaces Address.Host in tests
 }
@@ -47,6 +50,7 @@ type Endpoint struct {
 	tasks     *tasks // accept loops and handshakes
 	foreign   *tasks // calls of the HandleForeign function
 	warn      throttle
+	awaited   *ChannelConfig
 
 	mu        sync.Mutex
 	closed    bool
@@ -66,7 +70,7 @@ func Open(ctx context.Context, cfg Config) (_ *Endpoint, err error) {
 	if cfg.Log == nil {
 		cfg.Log = slog.New(slog.DiscardHandler)
 	}
-	e := &Endpoint{log: cfg.Log, tasks: newTasks(), foreign: newTasks()}
+	e := &Endpoint{log: cfg.Log, tasks: newTasks(), foreign: newTasks(), awaited: cfg.Awaited}
 	defer func() {
 		if err != nil {
 			e.shutDown()

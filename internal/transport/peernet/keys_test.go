@@ -2,6 +2,7 @@ package peernet
 
 import (
 	"bytes"
+	"errors"
 	"io"
 	"log/slog"
 	"net"
@@ -138,4 +139,32 @@ func TestWarnIfOpen(t *testing.T) {
 		listen(t, Config{Listen: []string{c.listen}}).WarnIfOpen(&c.cfg, slog.New(slog.NewTextHandler(&log, nil)), "it", "read")
 		require.Equal(t, c.warns, strings.Contains(log.String(), "without a secret"), c)
 	}
+}
+
+func TestAChannelThatIsNotOpenYetIsAbsent(t *testing.T) {
+	secret := secretOf(t, "s", true)
+	for _, cfg := range []ChannelConfig{{ID: testID}, {ID: testID, TLS: testTLS()}, {ID: testID, Secret: secret}} {
+		for _, awaited := range []*ChannelConfig{nil, &cfg} {
+			e, client := listen(t, Config{Awaited: awaited}), channel(t, listen(t, Config{}), cfg)
+			_, err := client.Connect(short(t), e.addr.TCP[0])
+			require.True(t, refusedFor(err, NotHere), err)
+			// Release 0.5.0 understands only a refusal of the inner handshake, which has the acceptor's text.
+			r, _ := errors.AsType[*Refusal](err)
+			require.Equal(t, awaited != nil || !cfg.UsesTLS(), r.Said != "")
+			channel(t, e, cfg)
+			echoes(t, connect(t, client, e.addr.TCP[0]))
+		}
+	}
+}
+
+func TestAPeerThatStopsWithinATLSRecordIsTriedAgain(t *testing.T) {
+	near, far := net.Pipe()
+	go func() {
+		_, _ = far.Read(make([]byte, 1<<16))
+		_, _ = far.Write([]byte{22, 3, 3, 0, 100, 2}) // the first of a record's 100 bytes
+		_ = far.Close()
+	}()
+	cfg := ChannelConfig{ID: testID, TLS: testTLS()}
+	_, err := cfg.dialTLS(t.Context(), near, nil, "localhost")
+	require.ErrorIs(t, err, errHungUp)
 }

@@ -7,6 +7,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"slices"
 	"time"
@@ -14,6 +15,10 @@ import (
 
 // alpn is the application protocol by which a TLS client names its channel, so that the listener can choose the certificate.
 func alpn(id [16]byte) string { return fmt.Sprintf("serry/%x", id) }
+
+// alertNotHere, which TLS calls unrecognized_name, stands for errNotHere. The channel may open later, so a
+// dialler must not take this alert for a difference in the settings.
+const alertNotHere tls.AlertError = 112
 
 // protection says how a TCP connection is encrypted. The zero value is plain text.
 type protection struct {
@@ -33,9 +38,14 @@ func (cfg *ChannelConfig) givenTLS() *tls.Config {
 // acceptTLS runs the server's side of the TLS handshake, for the channel that the client has named.
 func (e *Endpoint) acceptTLS(c net.Conn) (_ net.Conn, used protection, _ error) {
 	_ = c.SetDeadline(time.Now().Add(HandshakeTime))
-	otherKey := false
+	var refused error // why the handshake is bound to fail
 	t := tls.Server(c, &tls.Config{GetConfigForClient: func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-		named := e.findTLS(hello.SupportedProtos)
+		named := e.findNamed(hello.SupportedProtos)
+		if len(named) == 0 {
+			refused = errNotHere
+			return &tls.Config{}, nil // without a certificate, it sends alertNotHere
+		}
+		named = slices.DeleteFunc(named, func(cfg *ChannelConfig) bool { return !cfg.UsesTLS() })
 		if len(named) == 0 {
 			return nil, errors.New("TLS is not enabled here")
 		}
@@ -46,8 +56,9 @@ func (e *Endpoint) acceptTLS(c net.Conn) (_ net.Conn, used protection, _ error) 
 			}
 		}
 		cfg := named[0]
-		used, otherKey = cfg.protection(), cfg.encrypts()
-		if otherKey { // from a random key, the dialler learns only that the secrets differ
+		used = cfg.protection()
+		if cfg.encrypts() { // from a random key, the dialler learns only that the secrets differ
+			refused = errOtherKey
 			return derivedTLS(cfg.ID, []byte(rand.Text()))
 		}
 		if cfg.TLS.GetConfigForClient != nil {
@@ -58,23 +69,23 @@ func (e *Endpoint) acceptTLS(c net.Conn) (_ net.Conn, used protection, _ error) 
 		return cfg.givenTLS(), nil
 	}})
 	err := t.Handshake()
-	switch {
-	case err == nil:
+	if err == nil {
 		return t, used, nil
-	case otherKey:
-		err = errOtherKey
 	}
-	return nil, used, explainTLS(c, err)
+	return nil, used, explainTLS(c, cmp.Or(refused, err))
 }
 
-// findTLS returns the channels with TLS that a client has named.
-func (e *Endpoint) findTLS(protocols []string) (named []*ChannelConfig) {
+// findNamed returns the channels that a TLS client has named. The awaited one counts while none of them is open.
+func (e *Endpoint) findNamed(protocols []string) (named []*ChannelConfig) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	for _, c := range e.channels {
-		if c.cfg.UsesTLS() && slices.Contains(protocols, alpn(c.cfg.ID)) {
+		if slices.Contains(protocols, alpn(c.cfg.ID)) {
 			named = append(named, &c.cfg)
 		}
+	}
+	if named == nil && e.awaited != nil && slices.Contains(protocols, alpn(e.awaited.ID)) {
+		named = append(named, e.awaited)
 	}
 	return named
 }
@@ -104,6 +115,9 @@ func (cfg *ChannelConfig) dialTLS(ctx context.Context, c net.Conn, key []byte, s
 	_ = c.SetDeadline(time.Now().Add(HandshakeTime))
 	t := tls.Client(c, own)
 	if err := t.HandshakeContext(ctx); err != nil {
+		if receivedAlert(err, alertNotHere) {
+			return nil, errNotHere
+		}
 		if cfg.encrypts() && tlsAlert(err) {
 			return nil, refusal(Mismatch, "%s does not encrypt its connections, and SERRY_ENCRYPT is on here; "+
 				"set SERRY_ENCRYPT=on in both processes, with serry 0.5.0 or later", c.RemoteAddr())
@@ -115,13 +129,16 @@ func (cfg *ChannelConfig) dialTLS(ctx context.Context, c net.Conn, key []byte, s
 
 // explainTLS converts a permanent TLS failure into a Refusal, so that it is not retried.
 func explainTLS(c net.Conn, err error) error {
+	if err == errNotHere {
+		return err
+	}
 	if r, ok := errors.AsType[tls.RecordHeaderError](err); ok {
 		return refusal(Foreign, "%s is not a serry process: it sent %q", c.RemoteAddr(), r.RecordHeader[:])
 	}
 	if errors.Is(err, errOtherKey) {
 		return refusal(WrongKey, "authentication failed: %s has another secret, or uses certificates; %s", c.RemoteAddr(), secretAdvice)
 	}
-	if hungUp(err) {
+	if hungUp(err) || errors.Is(err, io.ErrUnexpectedEOF) { // the peer may stop within a record
 		return errHungUp
 	}
 	if _, network := errors.AsType[net.Error](err); network && !tlsAlert(err) || errors.Is(err, context.Canceled) {
@@ -134,4 +151,10 @@ func explainTLS(c net.Conn, err error) error {
 func tlsAlert(err error) bool {
 	op, ok := errors.AsType[*net.OpError](err)
 	return ok && (op.Op == "remote error" || op.Op == "local error")
+}
+
+// receivedAlert reports whether the peer has sent this alert. Package tls does not export its type.
+func receivedAlert(err error, alert tls.AlertError) bool {
+	op, ok := errors.AsType[*net.OpError](err)
+	return ok && op.Op == "remote error" && op.Err.Error() == alert.Error()
 }
