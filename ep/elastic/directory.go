@@ -56,7 +56,7 @@ func (s *store) unpublish(keep int) {
 // read returns the keys of each replica, by replica.index.
 func (dir directory) read(ctx context.Context, peer *transfer.Peer) (map[int][]transfer.Key, error) {
 	b := make([]byte, dir.size)
-	options := verified.Options{Timeout: chunkTimeout, Unregistered: true}
+	options := verified.Options{Patience: holderPatience}
 	if err := verified.Read(ctx, peer, []transfer.Request{{Key: dir.key, Local: b}}, dir.checksum, options); err != nil {
 		return nil, err
 	}

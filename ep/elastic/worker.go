@@ -18,7 +18,8 @@ import (
 )
 
 const (
-	chunkTimeout = 10 * time.Second
+	// holderPatience is how long a holder may send nothing before a fetch from it fails.
+	holderPatience = 10 * time.Second
 	// retryAfter is how long a rank waits before it reports a failed fetch. The report makes all ranks plan again, so this limits how often
 	// they do.
 	retryAfter = time.Second
@@ -280,7 +281,7 @@ func (w *worker) load(ctx context.Context, index int) (_ memory, sum uint32, err
 
 // fetch copies a replica, and verifies it against the checksum that it had when it was loaded.
 func (w *worker) fetch(ctx context.Context, s source) (_ memory, err error) {
-	connecting, cancel := context.WithTimeout(ctx, chunkTimeout)
+	connecting, cancel := context.WithTimeout(ctx, holderPatience)
 	defer cancel()
 	peer, err := w.store.engine.Connect(connecting, w.roster[s.rank].engine)
 	if err != nil {
@@ -305,7 +306,7 @@ func (w *worker) fetch(ctx context.Context, s source) (_ memory, err error) {
 		for i, part := range to.parts {
 			requests[i] = transfer.Request{Key: keys[i], Local: part}
 		}
-		err = verified.Read(ctx, peer, requests, want.sum, verified.Options{Timeout: chunkTimeout, Unregistered: true, Before: func(bytes int) error {
+		err = verified.Read(ctx, peer, requests, want.sum, verified.Options{Patience: holderPatience, Before: func(bytes int) error {
 			err := w.limiter.WaitN(ctx, bytes)
 			fetched += bytes
 			w.update(func() { w.fetched += int64(bytes) })

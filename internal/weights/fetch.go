@@ -245,7 +245,7 @@ func (f *fetch) fragment(ctx context.Context, p *rollout.Piece, x rollout.Fragme
 	for run := range x.Box.Runs(x.Holder.Layout.Slices[x.Slice].Box, p.Box) {
 		requests = append(requests, transfer.Request{Key: o.Key, Offset: o.Offset + uint64(run.From*size), Local: data[run.To*size:][:run.N*size]})
 	}
-	return o, verified.Read(ctx, peer, requests, o.Checksum, verified.Options{Timeout: timeout})
+	return o, verified.Read(ctx, peer, requests, o.Checksum, verified.Options{Patience: timeout})
 }
 
 // patch builds box b of a piece from the base version and the offer's delta. It reports whether the result has the offer's checksum.

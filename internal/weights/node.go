@@ -175,14 +175,15 @@ func (n *node) status(withPeers bool) *rollout.Status {
 	return s
 }
 
-func (n *node) call(ctx context.Context, addr string, timeout time.Duration, request []byte) (*transfer.Peer, []byte, error) {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+// call sends a request to a peer. It fails when the peer has sent nothing for patience.
+func (n *node) call(ctx context.Context, addr string, patience time.Duration, request []byte) (*transfer.Peer, []byte, error) {
+	connecting, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
-	peer, err := n.Engine.Connect(ctx, addr)
+	peer, err := n.Engine.Connect(connecting, addr)
 	if err != nil {
 		return nil, nil, err
 	}
-	answer, err := engineport.Call(ctx, peer, request)
+	answer, err := engineport.Call(ctx, peer, request, patience)
 	return peer, answer, err
 }
 

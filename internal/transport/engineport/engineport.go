@@ -24,8 +24,9 @@ var (
 	// Handle makes an engine answer calls, with the engine's authentication. The handler may block
 	// until its context ends, and its error reaches the caller as text.
 	Handle func(engine any, handler func(ctx context.Context, request []byte) ([]byte, error))
-	// Call sends a request to a peer's handler.
-	Call func(ctx context.Context, peer any, request []byte) ([]byte, error)
+	// Call sends a request to a peer's handler, which gets patience as its timeout. The call goes on
+	// for longer while the peer delivers bytes of any answer or batch, up to MaxTransfer.
+	Call func(ctx context.Context, peer any, request []byte, patience time.Duration) ([]byte, error)
 
 	// Transfer is Peer.Transfer for requests of one direction, whose local memory need not be
 	// registered. It goes on while the peer delivers bytes of this batch or of another.

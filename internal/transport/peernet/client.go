@@ -49,16 +49,18 @@ type client struct {
 	generation uint64
 	out        *outbox   // nil without a connection
 	asked      time.Time // when the oldest unanswered frame was sent, or zero if there is none
+	answered   time.Time // when a byte of a response last arrived
 	watched    bool
 	problem    error // why the last attempt to connect failed
 }
 
 // call is an open call of a client.
 type call struct {
-	request  frame
-	deadline time.Time
-	answer   chan frame
-	repeated bool // the request was resent, so the server may have it from an earlier connection
+	request     frame
+	deadline    time.Time
+	handlerTime time.Duration // if not 0, it limits the handler further
+	answer      chan frame
+	repeated    bool // the request was resent, so the server may have it from an earlier connection
 }
 
 func newClient(t *tasks, r *router) *client {
@@ -67,7 +69,7 @@ func newClient(t *tasks, r *router) *client {
 	}
 }
 
-func (c *client) call(ctx context.Context, method uint16, request []byte) ([]byte, error) {
+func (c *client) call(ctx context.Context, method uint16, request []byte, handlerTime time.Duration) ([]byte, error) {
 	if len(request) > MaxMessage {
 		return nil, fmt.Errorf("a request of %d bytes to %s: the limit is %d", len(request), c.route.address(), MaxMessage)
 	}
@@ -90,6 +92,7 @@ func (c *client) call(ctx context.Context, method uint16, request []byte) ([]byt
 	}
 	k := &call{request: frame{typ: frameRequest, method: method, body: bytes.Clone(request)}, answer: make(chan frame, 1)}
 	k.deadline, _ = ctx.Deadline()
+	k.handlerTime = handlerTime
 	c.begin(k)
 	var f frame
 	select {
@@ -136,6 +139,9 @@ func (c *client) begin(k *call) {
 // send queues a request on the current connection. The caller holds mu.
 func (c *client) send(k *call) {
 	k.request.timeout = time.Until(k.deadline)
+	if k.handlerTime > 0 {
+		k.request.timeout = min(k.request.timeout, k.handlerTime)
+	}
 	c.out.send(k.request)
 	if c.asked.IsZero() {
 		c.asked = time.Now()
@@ -286,18 +292,31 @@ func (c *client) probe() (silence time.Duration, again bool) {
 }
 
 func (c *client) read(s *Stream) {
+	inAnswer := false // a frame other than a pong has begun to arrive
 	r := bufio.NewReader(notifyingReader{s.Conn, func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		c.asked, c.problem = time.Time{}, nil
+		if inAnswer {
+			c.answered = time.Now()
+		}
 	}})
 	for {
+		inAnswer = false
+		typ, err := r.Peek(1)
+		if err != nil {
+			return
+		}
+		inAnswer = typ[0] != framePong
 		f, err := readFrame(r)
 		if err != nil || f.typ < frameResponse {
 			return
 		}
 		c.mu.Lock()
-		if k := c.calls[f.id]; k != nil && f.typ != framePong && len(k.answer) == 0 {
+		if inAnswer {
+			c.answered = time.Now()
+		}
+		if k := c.calls[f.id]; k != nil && inAnswer && len(k.answer) == 0 {
 			k.answer <- f
 		}
 		c.mu.Unlock()

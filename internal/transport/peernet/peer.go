@@ -120,8 +120,22 @@ func (p *Peer) Address() Address { return p.route.address() }
 // Call runs the peer's handler of a method at most once, and returns its response. The error is a *HandlerError, or wraps Err or
 // the error of ctx. Without a deadline in ctx, the call ends after 30 seconds. The request is copied.
 func (p *Peer) Call(ctx context.Context, method uint16, request []byte) ([]byte, error) {
+	return p.CallWithin(ctx, method, request, 0)
+}
+
+// CallWithin is Call for a handler that must answer within handlerTime, unless that is 0. The request and the
+// response may take until the end of ctx to travel.
+func (p *Peer) CallWithin(ctx context.Context, method uint16, request []byte, handlerTime time.Duration) ([]byte, error) {
 	p.watch()
-	return p.client.call(ctx, method, request)
+	return p.client.call(ctx, method, request, handlerTime)
+}
+
+// SinceAnswer returns the time since a byte of any response has arrived. Pongs do not count, because a peer whose
+// handlers hang sends those too.
+func (p *Peer) SinceAnswer() time.Duration {
+	p.client.mu.Lock()
+	defer p.client.mu.Unlock()
+	return time.Since(p.client.answered)
 }
 
 // OpenStream opens a stream of a kind that the peer's channel handles, over the first path that answers. Its connection has no

@@ -8,11 +8,11 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/transport/engineport"
 	"github.com/serry-project/serry/transfer"
 )
 
-// ChunkBytes is the largest size that is read at once. It is small so that a copy never occupies a core for long, and a stall is noticed
-// soon.
+// ChunkBytes is the largest size that is read at once. It is small so that a copy never occupies a core for long.
 const ChunkBytes = 512 << 10
 
 // ErrCorrupt means that the bytes that arrived do not match their checksum.
@@ -28,9 +28,8 @@ func Sum(sum uint32, parts ...[]byte) uint32 {
 
 // Options modify a Read.
 type Options struct {
-	Timeout      time.Duration         // the timeout of each chunk
-	Before       func(bytes int) error // if set, called before each chunk, for pacing and counting
-	Unregistered bool                  // the local memory is not registered
+	Patience time.Duration         // how long the peer may send nothing
+	Before   func(bytes int) error // if set, called before each chunk, for pacing and counting
 }
 
 // Read reads the requests into host memory. It returns ErrCorrupt unless their bytes, in order, have the given checksum. After an error the
@@ -54,7 +53,7 @@ func Read(ctx context.Context, peer *transfer.Peer, requests []transfer.Request,
 					return err
 				}
 			}
-			if err := peer.Transfer(ctx, chunk, transfer.BatchOptions{Timeout: o.Timeout, UnregisteredLocal: o.Unregistered}); err != nil {
+			if err := engineport.Transfer(ctx, peer, chunk, engineport.Patience{Limit: o.Patience}); err != nil {
 				return err
 			}
 			for _, r := range chunk {
