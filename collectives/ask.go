@@ -14,13 +14,19 @@ import (
 // another way, and sends the rest of that operation directly. From then on Missing names only ranks that are late
 // themselves. Before, it may also name ranks that have arrived, and the wait-for graph never blames those.
 
-// askIfSlow is called when an operation is blocked. It asks after Config.AskAfter, or a quarter of the timeout if that is shorter.
+// patience returns Config.AskAfter, or a quarter of the operation's timeout if that is shorter.
+func (c *common) patience(o *Op) time.Duration {
+	patience := cmp.Or(c.cfg.AskAfter, time.Second)
+	if o.Deadline > 0 {
+		return min(patience, o.Deadline/4)
+	}
+	return patience
+}
+
+// askIfSlow is called when an operation is blocked, and asks once its patience has run out.
 // It asks again after pauses that grow fourfold, since the request or its answer may have met a full link.
 func (c *Comm) askIfSlow(o *Op) {
-	now, patience := c.mem.Now(), cmp.Or(c.cfg.AskAfter, time.Second)
-	if o.Deadline > 0 {
-		patience = min(patience, o.Deadline/4)
-	}
+	now, patience := c.mem.Now(), c.patience(o)
 	if o.askAt == 0 {
 		o.askAt, o.askedAll = now+patience, 0
 	}

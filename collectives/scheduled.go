@@ -19,10 +19,10 @@ import (
 //   - A small result that is the same on all ranks is retained, and forwarded to a survivor that lacks it. After any other result
 //     the completion hop follows. Either way all survivors can complete what one of them has returned from.
 //   - A rank receives from few others, so ranks whose calls differ may never exchange a message. A rank that makes no progress for
-//     announceAfter therefore sends its call to all. That reveals a mismatch, and which ranks have not arrived.
+//     a while (announceDelay) therefore sends its call to all. That reveals a mismatch, and which ranks have not arrived.
 
 const (
-	announceAfter = 20 * time.Millisecond
+	announceAfter = 20 * time.Millisecond // at least
 	// resultPhase is the phase under which the inbox stores a retained result. It is stored like a contribution of rank 0.
 	resultPhase = 2
 )
@@ -175,7 +175,7 @@ func (sc *schedulePath) localsArrived(o *Op) bool {
 	return true
 }
 
-// waits returns the status of a step after which the operation still waits for peers. If it has made no progress for announceAfter, waits
+// waits returns the status of a step after which the operation still waits for peers. If it has made no progress for announceDelay, waits
 // also sends the call to all members.
 func (sc *schedulePath) waits(o *Op, moved bool) Status {
 	if moved {
@@ -186,12 +186,18 @@ func (sc *schedulePath) waits(o *Op, moved bool) Status {
 	if o.schedule.stuck == 0 {
 		o.schedule.stuck = now
 	}
-	if now-o.schedule.stuck < announceAfter {
-		sc.waker.retryWithin(announceAfter)
+	if delay := sc.announceDelay(o); now-o.schedule.stuck < delay {
+		sc.waker.retryWithin(delay)
 		return Blocked
 	}
 	sc.announce(o)
 	return sc.arrive(o)
+}
+
+// announceDelay grows with the limits that the user has set. Otherwise every operation on a slow network would
+// cost a frame for each pair of ranks.
+func (sc *schedulePath) announceDelay(o *Op) time.Duration {
+	return max(announceAfter, sc.patience(o)/50)
 }
 
 // announce sends the call, as an empty contribution, to the remote members that do not have it yet.
