@@ -76,6 +76,7 @@ type Request struct {
 	fellows map[*liveness.Instance]int // where the requests went with which it has waited; nil after its next attempt
 
 	declined        time.Time // when an instance last had no room for it
+	firstDeclined   time.Time // when that run of refusals began
 	declinedInRound bool
 	excused         bool // its present wait does not count towards the deadline
 	reopened        bool // the latest step has allowed an instance that was barred
@@ -161,6 +162,9 @@ func (r *Request) record(now time.Time, a *Attempt, f Failure) (incidents []*liv
 	}
 	if f.Cause == Overloaded {
 		culprit.Declined(now)
+		if now.Sub(r.declined) > liveness.FullTime {
+			r.firstDeclined = now
+		}
 		r.declined, r.declinedInRound = now, true
 	}
 	if f.Cause == Stalled {
@@ -185,9 +189,11 @@ func (r *Request) presumesCrash(a *Attempt, f Failure) bool {
 
 // Succeeded records that the request has got a new token, or its whole answer, from the given targets. That shows that
 // its earlier errors elsewhere were not its own fault. It reports whether any of those now counts against an instance.
+// The error of an instance that has restarted since does not.
 func (r *Request) Succeeded(now time.Time, on ...Target) (struck bool) {
 	for _, t := range r.accused {
-		if !slices.Contains(on, t) {
+		restarted := func(s setback) bool { return s.Instance == t.Instance && s.run != t.Instance.Run() }
+		if !slices.Contains(on, t) && !slices.ContainsFunc(r.setbacks, restarted) {
 			t.Instance.Strike(now, t.Rank)
 			struck = true
 		}
@@ -308,7 +314,7 @@ const (
 func (r *Request) Stance(now time.Time, t Target) (stance Stance) {
 	in := t.Instance
 	switch {
-	case r.Refuser(in), in.Full(now) && r.shunsFull():
+	case r.Refuser(in), r.shunsFull(now, in):
 		stance = Barred
 	case in.LooksHung(), in.Unready:
 		stance = Doubted

@@ -80,8 +80,17 @@ func (r *Request) overloaded() bool {
 	return r.Stage < Answered && t.overloads > 0 && t.used(false)+t.overloads > r.Retries
 }
 
-// shunsFull reports whether the request leaves alone the instances that others have found full. Until then it may try
+// shunsFull reports whether the request leaves alone an instance that others have found full. Until then it may try
 // some, because room may have come free: a new request has its retries, and a stream has one attempt in each round.
-func (r *Request) shunsFull() bool {
-	return r.overloaded() || r.Stage >= Answered && r.declinedInRound
+//
+// A mark that expires while a new request goes from refusal to refusal still holds for that request. Otherwise all
+// such requests would follow the expiring marks through the fleet together.
+func (r *Request) shunsFull(now time.Time, in *liveness.Instance) bool {
+	if !r.overloaded() {
+		return r.Stage >= Answered && r.declinedInRound && in.Full(now)
+	}
+	if now.Sub(r.firstDeclined) < liveness.FullTime {
+		return in.Full(r.firstDeclined)
+	}
+	return in.Full(now)
 }
