@@ -73,6 +73,19 @@ func TestTorchrunOutputFlags(t *testing.T) {
 	}
 }
 
+func TestTorchTLSIsRefusedByName(t *testing.T) {
+	for _, name := range []string{"PSK", "CERT", "KEY", "CA"} {
+		name = "TORCH_TCPSTORE_TLS_" + name
+		t.Setenv(name, "hunter2")
+		var out output
+		require.Equal(t, 2, run(args("run -q true"), &out, &out))
+		require.Contains(t, out.String(), name+" is set")
+		require.NotContains(t, out.String(), "hunter2")
+		t.Setenv(name, "")
+		require.Zero(t, run(args("run -q true"), &out, &out))
+	}
+}
+
 func TestOtherTorchrunFlags(t *testing.T) {
 	for _, c := range []struct {
 		flags string

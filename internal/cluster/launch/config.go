@@ -17,6 +17,7 @@ import (
 	"net"
 	"os"
 	"os/exec"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -136,6 +137,10 @@ func startError(err error) *StartError {
 	return &StartError{code, err}
 }
 
+var torchTLSVariables = []string{
+	"TORCH_TCPSTORE_TLS_PSK", "TORCH_TCPSTORE_TLS_CERT", "TORCH_TCPSTORE_TLS_KEY", "TORCH_TCPSTORE_TLS_CA",
+}
+
 // fill sets the defaults, validates the Config, and resolves the program's path. A *UsageError lists all faults at once.
 func (c *Config) fill() error {
 	def := func(d *time.Duration, v time.Duration) {
@@ -183,6 +188,13 @@ func (c *Config) fill() error {
 	}
 	if c.MaxRestarts < Unlimited {
 		fault("%d restarts: 0 is none, %d is no limit", c.MaxRestarts, Unlimited)
+	}
+	for _, variable := range c.Env {
+		// With any of these, torch's client speaks TLS, and would wait for the launcher's store in vain.
+		name, value, _ := strings.Cut(variable, "=")
+		if slices.Contains(torchTLSVariables, name) && value != "" {
+			fault("%s is set, but the TCPStore of serry run has no TLS; unset it, or use torchrun", name)
+		}
 	}
 	if err := c.fillRendezvous(); err != nil {
 		faults = append(faults, err)
