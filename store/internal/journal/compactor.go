@@ -84,6 +84,7 @@ func (c *compactor) compact(ctx context.Context) error {
 		_, err = etcdclient.Do(ctx, c.client, func(ctx context.Context, etcd *clientv3.Client) (*clientv3.CompactResponse, error) {
 			return etcd.Compact(ctx, r.Kvs[0].ModRevision)
 		})
+		err = explainRefusal(err)
 	}
 	if err != nil && !errors.Is(err, rpctypes.ErrCompacted) {
 		return err
@@ -95,5 +96,14 @@ func (c *compactor) mark(ctx context.Context) error {
 	_, err := etcdclient.Do(ctx, c.client, func(ctx context.Context, etcd *clientv3.Client) (*clientv3.PutResponse, error) {
 		return etcd.Put(ctx, c.key, "")
 	})
+	return err
+}
+
+// explainRefusal corrects the advice in the error of a compaction. No permission on keys allows one.
+func explainRefusal(err error) error {
+	var refusal *etcdclient.Error
+	if errors.Is(err, rpctypes.ErrPermissionDenied) && errors.As(err, &refusal) {
+		refusal.Advice = "this etcd lets only users with the role root compact; add compact=false to its URL"
+	}
 	return err
 }
