@@ -151,7 +151,10 @@ spec:
                   - {name: http, containerPort: 30000}
                   - {name: bootstrap, containerPort: 8998}
                 startupProbe: {httpGet: {path: /health, port: http}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 360}
-                livenessProbe: {httpGet: {path: /health, port: http}, timeoutSeconds: 5, failureThreshold: 6}
+                livenessProbe: # without the header, /health waits for a token, and a paused engine would be killed
+                  httpGet: {path: /health, port: http, httpHeaders: [{name: X-Serry-Report, value: "1"}]}
+                  timeoutSeconds: 5
+                  failureThreshold: 6
                 readinessProbe: {httpGet: {path: /health, port: http}, timeoutSeconds: 5}
                 resources: {limits: {nvidia.com/gpu: 1, rdma/hca_shared_devices_a: 1}}
                 securityContext:
@@ -203,7 +206,10 @@ spec:
                 ports:
                   - {name: http, containerPort: 30000}
                 startupProbe: {httpGet: {path: /health, port: http}, periodSeconds: 5, timeoutSeconds: 5, failureThreshold: 360}
-                livenessProbe: {httpGet: {path: /health, port: http}, timeoutSeconds: 5, failureThreshold: 6}
+                livenessProbe: # without the header, /health waits for a token, and a paused engine would be killed
+                  httpGet: {path: /health, port: http, httpHeaders: [{name: X-Serry-Report, value: "1"}]}
+                  timeoutSeconds: 5
+                  failureThreshold: 6
                 readinessProbe: {httpGet: {path: /health, port: http}, timeoutSeconds: 5}
                 resources: {limits: {nvidia.com/gpu: 1, rdma/hca_shared_devices_a: 1}}
                 securityContext:
@@ -285,7 +291,7 @@ spec:
                     podAffinityTerm:
                       topologyKey: kubernetes.io/hostname
                       labelSelector: {matchLabels: {app: serry-sglang, role: proxy}}
-            terminationGracePeriodSeconds: 360
+            terminationGracePeriodSeconds: 1860
             automountServiceAccountToken: false
             containers:
               - name: proxy
@@ -295,7 +301,7 @@ spec:
                   - --host=0.0.0.0
                   - --port=8000
                   - --router=http://serry-sglang-router:8000
-                  - --grace=300s
+                  - --grace=1800s # as long as a request may take
                 env:
                   - {name: SERRY_ADMIN_TOKEN, valueFrom: {secretKeyRef: {name: serry-keys, key: admin-token}}}
                 ports:

@@ -235,7 +235,7 @@ spec:
                     podAffinityTerm:
                       topologyKey: kubernetes.io/hostname
                       labelSelector: {matchLabels: {app: serry-vllm, role: proxy}}
-            terminationGracePeriodSeconds: 360
+            terminationGracePeriodSeconds: 1860
             serviceAccountName: serry-vllm-proxy
             containers:
               - name: proxy
@@ -246,7 +246,7 @@ spec:
                   - --port=8000
                   - --prefill-selector=app=serry-vllm,role=prefill
                   - --decode-selector=app=serry-vllm,role=decode
-                  - --grace=300s
+                  - --grace=1800s # as long as a request may take
                   - --move-unlisted
                   - --store-tokens=700k # 32 GiB at this model's 48 KiB per token
                   - --ttft=30s

@@ -115,8 +115,32 @@ def test_requests_get_their_time_before_a_pod_is_killed(name):
         spec = container(pod)
         draining = [int(seconds) for seconds in re.findall(r"--(?:shutdown-timeout|grace)=(\d+)", " ".join(spec["args"]))]
         if spec["command"][:2] in (["vllm", "serve"], ["serry", "proxy"]) and not role.endswith("-worker"):
-            assert draining == [300]
-            assert spec["lifecycle"]["preStop"]["sleep"]["seconds"] + 300 < pod["spec"]["terminationGracePeriodSeconds"]
+            assert draining == [1800 if role == "proxy" else 300]
+            assert spec["lifecycle"]["preStop"]["sleep"]["seconds"] + draining[0] < pod["spec"]["terminationGracePeriodSeconds"]
+
+
+@pytest.mark.parametrize(
+    ("drain", "args", "grace"),
+    [
+        (None, ["--timeout=1h30m"], 5400),
+        (None, ["--timeout", "1.5s", "--stall-timeout=1h"], 2),
+        (120, ["--timeout=1h"], 120),
+        (120, ["--grace", "2h", "--timeout=3h"], 7200),
+        (None, ["--grace", 0], 0),
+    ],
+)
+def test_the_proxys_grace_follows_its_settings(drain, args, grace):
+    found = render({"drainSeconds": drain, "proxy": {"args": args}})
+    (pod,) = (o["spec"]["template"] for o in found if o["kind"] == "Deployment" and o["metadata"]["name"].endswith("proxy"))
+    assert f"--grace={grace}s" in container(pod)["args"]
+    assert pod["spec"]["terminationGracePeriodSeconds"] == grace + 60
+
+
+def test_liveness_probes_spare_a_paused_sglang():
+    """vLLM's /health needs no token, so the other manifests need no header."""
+    for role in "prefill", "decode":
+        probe = container(pods("sglang.yaml")[role])["livenessProbe"]["httpGet"]
+        assert probe["httpHeaders"] == [{"name": "X-Serry-Report", "value": "1"}]
 
 
 def test_streams_move_when_a_pod_is_deleted():
@@ -156,6 +180,12 @@ def test_a_store_has_drained_before_the_next_one_stops():
         assert f"--grace={grace}s" in container(store["template"])["args"]
         assert grace <= store["minReadySeconds"] < store["progressDeadlineSeconds"]
         assert grace < store["template"]["spec"]["terminationGracePeriodSeconds"]
+
+
+def test_a_large_store_has_room_for_its_page_tables():
+    found = render({"store": {"memoryGiB": 1024}})
+    (store,) = (o["spec"] for o in found if o["kind"] == "Deployment" and o["metadata"]["name"].endswith("store"))
+    assert container(store["template"])["resources"]["limits"]["memory"] == "1029Gi"
 
 
 def test_a_store_keeps_its_disk():

@@ -23,7 +23,8 @@ networkPolicy:
   peers: []
 
 # How long the requests of a deleted proxy, prefiller or decoder may go on. A pod ends earlier when it has none left.
-drainSeconds: 300
+# By default, engines get 300, and a proxy gets its --timeout (30 minutes). A --grace in proxy.args overrides it.
+drainSeconds: null
 # Gives each role with several replicas a PodDisruptionBudget, so that a node drain stops one of them at a time.
 disruptionBudgets: true
 
@@ -133,7 +134,8 @@ faultTolerant:
   securityContext: {}
 
 proxy:
-  # Replicas share no state: each follows the engines' events and reads their load. The default is 1, or 2 for existing engines.
+  # Replicas share no state: each follows the engines' events and reads their load. They share neither crash counts nor drains.
+  # The default is 1, or 2 for existing engines.
   replicas: null
   # Moves the streams of a deleted engine to the others at once. With false, they finish on that engine, within drainSeconds.
   moveStreams: true
@@ -172,7 +174,7 @@ store:
   # Decoders save their blocks too, and load them for a stream that has moved, which otherwise is computed again.
   decodeCache: false
   replicas: 2
-  # What each replica contributes. Its pod requests 1 GiB more.
+  # What each replica contributes. Its pod requests 1 GiB more, and another for the page tables of each 256 GiB.
   memoryGiB: 16
   # The model's KV bytes per token, from which the proxy learns how many tokens the store holds.
   bytesPerToken: 49152

@@ -8,6 +8,25 @@
 {{- .Values.drainSeconds | default 300 | int -}}
 {{- end }}
 
+{{/* The seconds that a stopping proxy gives its requests: its --grace, or else drainSeconds, or else its --timeout. */}}
+{{- define "serry.proxyGrace" -}}
+{{- $given := dict }}
+{{- $previous := "" }}
+{{- range .Values.proxy.args }}
+{{- $argument := toString . }}
+{{- if has $previous (list "--grace" "--timeout") }}{{ $argument = printf "%s=%s" $previous $argument }}{{ end }}
+{{- $parts := splitn "=" 2 $argument }}
+{{- if contains "=" $argument }}{{ $_ := set $given $parts._0 $parts._1 }}{{ end }}
+{{- $previous = $argument }}
+{{- end }}
+{{- $drain := and .Values.drainSeconds (printf "%ss" (include "serry.drain" .)) }}
+{{- $grace := coalesce (get $given "--grace") $drain (get $given "--timeout") "30m" }}
+{{- /* Helm parses durations only as changes of a date. A part of a second counts as a whole one. */}}
+{{- $start := toDate "2006" "2000" }}
+{{- $end := $start | mustDateModify $grace | mustDateModify "999ms" }}
+{{- sub (unixEpoch $end) (unixEpoch $start) -}}
+{{- end }}
+
 {{/* Not empty if the chart deploys only proxies. */}}
 {{- define "serry.existing" -}}
 {{- with .Values.existing }}
@@ -170,7 +189,8 @@ spec:
   securityContext: {fsGroup: {{ . }}, fsGroupChangePolicy: OnRootMismatch}
   {{- end }}
   {{- $drain := include "serry.drain" (first .) }}
-  {{- $graces := dict "prefill" $drain "decode" $drain "proxy" $drain "store" (include "serry.storeGrace" (first .)) }}
+  {{- $graces := dict "prefill" $drain "decode" $drain "store" (include "serry.storeGrace" (first .)) }}
+  {{- $_ := set $graces "proxy" (include "serry.proxyGrace" (first .)) }}
   terminationGracePeriodSeconds: {{ get $graces (include "serry.key" .) | default 30 | add 60 }}
   {{- with $role.priorityClassName }}
   priorityClassName: {{ quote . }}

@@ -21,7 +21,7 @@ spec:
             - --host=0.0.0.0
             - --port=8000
             - --json
-            - --grace={{ include "serry.drain" . }}s
+            - --grace={{ include "serry.proxyGrace" . }}s
             {{- if hasKey .Values.proxy "moveStreams" | ternary .Values.proxy.moveStreams true }}
             - --move-unlisted
             {{- end }}

@@ -3,7 +3,9 @@
 {{- $master := printf "%s-master:50051" (include "serry.name" .) }}
 {{- $values := .Values.store }}
 {{- $grace := include "serry.storeGrace" . }}
-{{- $resources := merge (deepCopy ($values.resources | default dict)) (dict "limits" (dict "memory" (printf "%dGi" (add1 $values.memoryGiB)))) }}
+{{- /* Without huge pages, page tables take 2 MiB for each GiB. */}}
+{{- $memory := add $values.memoryGiB 1 (div $values.memoryGiB 256) }}
+{{- $resources := merge (deepCopy ($values.resources | default dict)) (dict "limits" (dict "memory" (printf "%dGi" $memory))) }}
 {{- if .Values.rdma.enabled }}
 {{- $resources = merge $resources (dict "limits" (dict .Values.rdma.resource 1)) }}
 {{- end }}
