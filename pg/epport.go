@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"net"
 	"time"
 
@@ -88,6 +89,13 @@ func (p epPort) Work() epport.WorkMeter { return p.g.proc.obs.card.Work() }
 func (p epPort) MinRanks() int {
 	v := p.g.comm.Current()
 	return max(p.g.proc.cfg.MinSize-len(p.g.w.views.current().Members)+v.Active.Len(), 0)
+}
+
+// Admitted returns how many of the group's ranks are within the world's size. A private group also has the ranks to
+// which the world may grow.
+func (p epPort) Admitted() int {
+	n, _ := slices.BinarySearch(p.g.worldRanks, p.g.w.Size())
+	return n
 }
 
 // CountExperts adds to the metrics of experts without a live replica, and of those that depend on one rank or host.

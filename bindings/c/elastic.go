@@ -37,8 +37,15 @@ func elasticConfig(c *C.serry_elastic_config) (cfg elastic.Config, err error) {
 		RebalanceEvery: int(c.rebalance_every), BytesPerSecond: int64(c.bytes_per_second), PrimaryOnly: c.primary_only != 0, Arrays: [][][]byte{},
 		WeightsVersion: uint64(c.weights_version), AvoidSlowRanks: c.avoid_slow_ranks != 0,
 	}
-	if c.weights == nil || c.loaded == nil && c.loaded_count > 0 || c.layers > elastic.MaxLayers || c.slots == 0 {
-		return cfg, refuse(C.SERRY_ERR_ARGUMENT, "serry_elastic_new: want weights, loaded, at least one slot, and at most %d layers", elastic.MaxLayers)
+	lacksArray := c.weights == nil && c.slots > 0 || c.loaded == nil && c.loaded_count > 0
+	if lacksArray || c.layers > elastic.MaxLayers {
+		return cfg, refuse(C.SERRY_ERR_ARGUMENT, "serry_elastic_new: want weights, loaded, and at most %d layers", elastic.MaxLayers)
+	}
+	for _, e := range optional[int32](c.loaded, int(c.loaded_count)) {
+		cfg.Loaded = append(cfg.Loaded, int(e))
+	}
+	if c.slots == 0 {
+		return cfg, nil
 	}
 	all := array[C.serry_elastic_array](c.weights, cfg.Layers*int(c.arrays))
 	for layer := range cfg.Layers {
@@ -50,9 +57,6 @@ func elasticConfig(c *C.serry_elastic_config) (cfg elastic.Config, err error) {
 			arrays = append(arrays, array[byte]((*C.char)(a.data), int(a.slot_bytes)*cfg.Slots))
 		}
 		cfg.Arrays = append(cfg.Arrays, arrays)
-	}
-	for _, e := range optional[int32](c.loaded, int(c.loaded_count)) {
-		cfg.Loaded = append(cfg.Loaded, int(e))
 	}
 	if load, arg := c.load, C.uintptr_t(uintptr(c.load_arg)); load != nil {
 		cfg.LoadSlot = func(_ context.Context, layer, expert, slot int) error {

@@ -38,7 +38,7 @@ typedef struct serry_elastic_config {
   uint32_t size;
   uint32_t layers;
   uint32_t experts;
-  uint32_t slots; /* of each layer on this rank; it may differ between ranks */
+  uint32_t slots; /* of each layer on this rank; it may differ between ranks. With 0, arrays, weights, format and load are ignored */
   uint32_t arrays; /* of each layer */
   uint32_t replicas; /* to keep of each expert; 0: 2 */
   uint32_t loaded_count;

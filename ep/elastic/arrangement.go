@@ -52,8 +52,12 @@ func (a *arrangement) clone() *arrangement {
 	return &c
 }
 
-// preferHosts keeps rows on their hosts, in the layers where that does not unbalance the loads.
+// preferHosts keeps rows on their hosts, in the layers where that does not unbalance the loads. That prediction
+// assumes tokens on all ranks. It also holds if only the ranks without slots have any, provided that those are spread evenly.
 func (a *arrangement) preferHosts(loads []int64) {
+	if !a.roster.rolesAreEven() {
+		return
+	}
 	hosts, active := a.roster.hosts(), a.roster.active()
 	for layer, p := range a.placements {
 		p.PreferHosts(hosts, active, loads[layer*p.Experts:][:p.Experts])

@@ -98,7 +98,7 @@ func (r roster) grantDrains() {
 // keptInDrain returns how many replicas of each expert the granted drains leave.
 func (r roster) keptInDrain() int {
 	m, staying := &r[r.first()], r.without(func(m member) bool { return m.leaving })
-	if m.acceptsOne && staying.totalSlots() < m.minReplicas*m.experts {
+	if r.acceptsOne() && staying.totalSlots() < m.minReplicas*m.experts {
 		return 1
 	}
 	return m.minReplicas
@@ -113,7 +113,7 @@ func (r roster) roomWithout(rank int) error {
 		}
 	}
 	m, replicas := &r[rank], r[rank].minReplicas
-	if r[r.first()].acceptsOne {
+	if r.acceptsOne() {
 		replicas = 1
 	}
 	switch need := replicas * m.experts; {

@@ -82,6 +82,40 @@ func TestDrawnSlowRanksDrainsAndKills(t *testing.T) {
 	}
 }
 
+func TestDrawnLossesWithAttentionRanks(t *testing.T) {
+	seeds := uint64(2)
+	if long.Enabled {
+		seeds = 12
+	}
+	for seed := range seeds {
+		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
+			random := rand.New(rand.NewPCG(seed, 127))
+			args := jobArgs{
+				Seed: seed, Slots: 33 + random.IntN(12), RebalanceEvery: []int{-1, 25}[random.IntN(2)], Policy: ep.Rerun,
+				Arrays: seed%2 == 1, PrimaryOnly: seed%3 == 2, Overlap: random.IntN(2) == 0,
+				Attention: random.Perm(jobRanks)[:1+random.IntN(2)],
+			}
+			t.Logf("%+v", args)
+			j := startJob(t, args)
+			for _, rank := range random.Perm(jobRanks)[:4] {
+				if random.IntN(2) == 0 {
+					j.kill(rank)
+				} else {
+					j.drain(rank)
+				}
+				j.untilSettled((rank+1)%jobRanks, jobRanks-1)
+				j.replace(rank)
+			}
+			for _, rank := range args.Attention {
+				r := j.untilSettled(rank, jobRanks)
+				require.True(t, r.Held == 0 && r.Rows == 0 && r.Speeds[rank] == FullSpeed, "%+v", r)
+			}
+			j.drain(0, 1, 2, 3, 4, 5)
+			j.history()
+		})
+	}
+}
+
 func (j *job) slowDown(rank int) {
 	j.tell(rank, "slowness", 5)
 	j.until(rank, "fewer rows", func(r round) bool { return r.Speeds[rank] < 30 && r.Rows < 50 })

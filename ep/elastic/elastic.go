@@ -55,7 +55,10 @@ const (
 type Config struct {
 	Layers, Experts int
 	// Slots is how many experts of each layer this rank may hold. To restore two replicas after a loss, the survivors need 2*Experts
-	// together. While a placement changes, a rank holds its old and its new experts.
+	// together. While a placement changes, a rank holds its old and its new experts. It may differ between ranks.
+	//
+	// A rank with 0 slots only sends tokens, as an attention rank does. It counts for no rule on replicas or hosts,
+	// and the fields about weights, from Load to Format, do not matter for it.
 	Slots int
 	// Replicas is the number of replicas that every expert should have, as far as the slots allow. Values below 2 count as 2,
 	// except in a Drain.
@@ -116,11 +119,13 @@ func (c *Config) check(g *pg.Group) error {
 		return fmt.Errorf("Config.Layers is %d: want 1 to %d", c.Layers, MaxLayers)
 	case c.Experts < 1 || c.Experts > route.MaxExperts:
 		return fmt.Errorf("Config.Experts is %d: want 1 to %d", c.Experts, route.MaxExperts)
-	case c.Slots < 1:
-		return fmt.Errorf("Config.Slots is %d: want at least 1", c.Slots)
+	case c.Slots < 0:
+		return fmt.Errorf("Config.Slots is %d: want 0 or more", c.Slots)
 	case c.Replicas < 0 || c.Replicas > route.MaxRanks:
 		return fmt.Errorf("Config.Replicas is %d: want 0 to %d", c.Replicas, route.MaxRanks)
-	case c.Load == nil && c.Arrays == nil:
+	case c.Slots == 0 && len(c.Loaded) > 0:
+		return fmt.Errorf("Config.Loaded has %d experts, but Config.Slots is 0", len(c.Loaded))
+	case c.Load == nil && c.Arrays == nil && c.Slots > 0:
 		return errors.New("Config.Load is nil")
 	case c.LoadSlot != nil && c.Arrays == nil:
 		return errors.New("Config.LoadSlot needs Config.Arrays")
@@ -155,7 +160,7 @@ type Status struct {
 	// Missing counts the experts of all layers that no active rank holds.
 	Missing int
 	// NoRoom reports that the active ranks have too few slots to hold each expert once. The missing experts then
-	// return only with further ranks.
+	// return only with further ranks. If that is so at the start, and no rank was lost, Sync fails instead.
 	NoRoom bool
 	// SurvivesRank reports that no expert would be missing after the loss of any one more rank. SurvivesHost reports the same for a host.
 	SurvivesRank, SurvivesHost bool
@@ -220,6 +225,9 @@ func New(ctx context.Context, g *pg.Group, cfg Config) (*Manager, error) {
 }
 
 func newManager(ctx context.Context, g *pg.Group, cfg Config) (_ *Manager, err error) {
+	if cfg.Slots == 0 {
+		cfg.Load, cfg.Arrays, cfg.LoadSlot = nil, nil, nil
+	}
 	if err := cfg.check(g); err != nil {
 		return nil, err
 	}

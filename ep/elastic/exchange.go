@@ -86,7 +86,8 @@ func (m *Manager) exchange(ctx context.Context, donor int) (s survey, err error)
 		known, s.loads = parseChecksums(s.roster[running].checksums), parseLoads(s.roster[running].loads, len(m.counts))
 	}
 	known, joiner, err := s.roster.check(known)
-	if err = cmp.Or(err, s.roster.checkSpareSlots()); err != nil {
+	admitted := s.roster[:min(m.group.Internal(portKey).Admitted(), len(s.roster))]
+	if err = cmp.Or(err, admitted.checkStart()); err != nil {
 		err = incompatible{err}
 	}
 	switch {

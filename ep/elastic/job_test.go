@@ -20,6 +20,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/ep"
+	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/internal/base/epport"
 	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/pg"
@@ -48,6 +49,7 @@ type jobArgs struct {
 	Policy                                  ep.Policy
 	Noise, Hot                              float64 // fractions of the time, and of the choices
 	Sleeps                                  bool    // otherwise the experts' time is only counted
+	Attention                               []int   // the ranks without slots
 
 	Rank        int
 	Dir, Listen string
@@ -150,21 +152,37 @@ func (r *jobRank) open(w *pg.World) {
 		Layers: 1, Experts: jobExperts, Slots: r.Slots, RebalanceEvery: r.RebalanceEvery,
 		PrimaryOnly: r.PrimaryOnly, AvoidSlowRanks: true,
 	}
-	if r.Arrays {
+	first := r.buf.Config().Placement
+	if r.Attention != nil {
+		first = r.placeOnExpertRanks()
+	}
+	if slices.Contains(r.Attention, r.Rank) {
+		cfg.Slots = 0
+	} else if r.Arrays {
 		r.slots = make([]byte, r.Slots)
 		cfg.Arrays = [][][]byte{{r.slots}}
 	} else {
 		cfg.Load = func(_ context.Context, _, e int) ([]byte, error) { return []byte{byte(e + 1)}, nil }
 	}
 	if r.Arrays && !r.Rejoin {
-		cfg.Loaded = r.buf.Experts()
+		cfg.Loaded = first.Resident(r.Rank)
 	} else if !r.Rejoin {
-		cfg.Initial = r.buf.Config().Placement
+		cfg.Initial = first
 	}
 	for slot, e := range cfg.Loaded {
 		r.slots[slot] = byte(e + 1)
 	}
 	r.m = need(New(r.ctx, w.Group, cfg))
+}
+
+// placeOnExpertRanks gives each expert one replica.
+func (r *jobRank) placeOnExpertRanks() *route.Placement {
+	holders := slices.DeleteFunc([]int{0, 1, 2, 3, 4, 5}, func(rank int) bool { return slices.Contains(r.Attention, rank) })
+	p := &route.Placement{Experts: jobExperts, Ranks: jobRanks}
+	for e := range jobExperts {
+		p.Replicas = append(p.Replicas, []int{holders[e%len(holders)]})
+	}
+	return p
 }
 
 func (r *jobRank) sync(n int) round {

@@ -31,7 +31,7 @@ func deepSeek(t *testing.T, layers int, skew float64) (roster, []int64) {
 func loadsByRank(r roster, loads []int64) (counts []int, total int) {
 	holders := r.holders()
 	counts = make([]int, len(r))
-	for _, rank := range r.live() {
+	for _, rank := range r.withSlots() {
 		for _, index := range need(r.targetOf(rank, loads, 1)) {
 			if len(holders[index]) == 0 {
 				counts[rank]++

@@ -14,6 +14,34 @@ type roster []member
 // first returns the lowest rank that is not lost.
 func (r roster) first() int { return slices.IndexFunc(r, func(m member) bool { return m.id != 0 }) }
 
+// withSlots returns the ranks that can hold experts. The others count for no rule on replicas or hosts.
+func (r roster) withSlots() (ranks []int) {
+	for rank, m := range r {
+		if m.slots > 0 {
+			ranks = append(ranks, rank)
+		}
+	}
+	return ranks
+}
+
+// acceptsOne reports whether a drain may leave an expert with one replica.
+func (r roster) acceptsOne() bool {
+	return slices.ContainsFunc(r, func(m member) bool { return m.acceptsOne })
+}
+
+// rolesAreEven reports whether the ranks without slots are the same share of each host's ranks.
+func (r roster) rolesAreEven() bool {
+	active := r.active()
+	all, withSlots := active.Len(), len(r.withSlots())
+	excess := map[uint64]int{}
+	for _, m := range r {
+		if m.id != 0 {
+			excess[m.host] += min(m.slots, 1)*all - withSlots
+		}
+	}
+	return !slices.ContainsFunc(r, func(m member) bool { return excess[m.host] != 0 })
+}
+
 // at returns the member with a rank. Ranks beyond the roster, which a growing group gains, are lost.
 func (r roster) at(rank int) *member {
 	if rank >= len(r) {
@@ -63,9 +91,13 @@ func (r roster) check(known checksums) (_ checksums, joiner int, err error) {
 		}
 	}
 	var rank int
+	holder := slices.IndexFunc(order, func(rank int) bool { return r[rank].slots > 0 })
 	for i := 0; i < len(order) && err == nil; i++ {
 		rank = order[i]
 		err = r.compare(order[0], rank)
+		if err == nil && r[rank].slots > 0 {
+			err = r.compareHolders(order[holder], rank)
+		}
 	}
 	if err == nil {
 		known, rank, err = known.learn(r, order)
@@ -82,17 +114,24 @@ func (r roster) compare(a, b int) error {
 	case m.layers != x.layers || m.experts != x.experts || m.minReplicas != x.minReplicas || m.tolerance != x.tolerance:
 		return fmt.Errorf("rank %d has %d layers, %d experts, %d replicas and the tolerance %v, but rank %d has %d, %d, %d and %v",
 			b, m.layers, m.experts, m.minReplicas, m.tolerance, a, x.layers, x.experts, x.minReplicas, x.tolerance)
-	case m.format != x.format || m.usesArrays != x.usesArrays:
-		return fmt.Errorf("the weights of rank %d have the format %q, but those of rank %d have %q; give all ranks the same model",
-			b, m.format, a, x.format)
 	case m.avoidsSlow != x.avoidsSlow:
 		return fmt.Errorf("only one of ranks %d and %d avoids slow ranks; "+
 			"set AvoidSlowRanks (avoid_slow_ranks) on all or none",
 			min(a, b), max(a, b))
-	case m.canLoad != x.canLoad:
-		return fmt.Errorf("only one of ranks %d and %d can load experts; set LoadSlot (load) on all or none", min(a, b), max(a, b))
 	case m.weights != x.weights:
 		return fmt.Errorf("ranks %d and %d have different versions of the weights; give all ranks the same one", min(a, b), max(a, b))
+	}
+	return nil
+}
+
+// compareHolders is compare for the settings that only ranks with slots have.
+func (r roster) compareHolders(a, b int) error {
+	switch m, x := &r[b], &r[a]; {
+	case m.format != x.format || m.usesArrays != x.usesArrays:
+		return fmt.Errorf("the weights of rank %d have the format %q, but those of rank %d have %q; give all ranks the same model",
+			b, m.format, a, x.format)
+	case m.canLoad != x.canLoad:
+		return fmt.Errorf("only one of ranks %d and %d can load experts; set LoadSlot (load) on all or none", min(a, b), max(a, b))
 	}
 	return nil
 }

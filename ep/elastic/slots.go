@@ -1,32 +1,37 @@
 package elastic
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 )
 
 // This file has the decisions for ranks with Config.Arrays, which cannot hold their old and their new experts at once.
 
-func (r roster) live() (ranks []int) {
-	for rank, m := range r {
-		if m.id != 0 {
-			ranks = append(ranks, rank)
-		}
-	}
-	return ranks
-}
-
-// checkSpareSlots returns an error if, at the start, the loss of one rank would leave too few slots for a repair.
-// Ranks that can load experts need only the room for each expert once.
-func (r roster) checkSpareSlots() error {
-	live := r.live()
-	hasLoss := len(live) < len(r) // that is no wrong setting
-	if hasLoss || slices.ContainsFunc(live, func(rank int) bool { return !r[rank].usesArrays || r[rank].version > 0 }) {
+// checkStart returns an error if the slots of a new group cannot serve.
+func (r roster) checkStart() error {
+	hasRun := func(m member) bool { return m.id == 0 || m.version > 0 } // a loss is no wrong setting
+	if slices.ContainsFunc(r, hasRun) {
 		return nil
 	}
-	total, largest, smallest := 0, live[0], live[0]
-	for _, rank := range live {
-		total += r[rank].slots
+	holders, total, experts := r.withSlots(), r.totalSlots(), r[0].experts
+	switch {
+	case len(holders) == 0:
+		return fmt.Errorf("too few slots: no rank has any, but there are %d experts; give some ranks slots", experts)
+	case !r[holders[0]].canLoad:
+		return cmp.Or(r.checkSpareSlots(holders), r.checkCovered())
+	case total < experts:
+		return fmt.Errorf("too few slots: the %d ranks have %d together, but there are %d experts; give each rank %d slots",
+			len(holders), total, experts, (experts+len(holders)-1)/len(holders))
+	}
+	return nil
+}
+
+// checkSpareSlots returns an error if the loss of one rank would leave too few slots for a repair.
+// Ranks that can load experts need only the room for each expert once.
+func (r roster) checkSpareSlots(holders []int) error {
+	largest, smallest := holders[0], holders[0]
+	for _, rank := range holders {
 		if r[rank].slots >= r[largest].slots {
 			largest = rank
 		}
@@ -34,15 +39,9 @@ func (r roster) checkSpareSlots() error {
 			smallest = rank
 		}
 	}
-	m, others := &r[smallest], len(live)-1
-	if m.canLoad && total < m.experts {
-		return fmt.Errorf("too few slots: the %d ranks have %d together, but there are %d experts; give each rank %d slots",
-			len(live), total, m.experts, (m.experts+others)/len(live))
-	} else if m.canLoad {
-		return nil
-	}
+	m, others := &r[smallest], len(holders)-1
 	replicas := min(m.minReplicas, others)
-	if left, need := total-r[largest].slots, replicas*m.experts; left < need {
+	if left, need := r.totalSlots()-r[largest].slots, replicas*m.experts; left < need {
 		return fmt.Errorf("too few spare slots: the weights of rank %d have %d slots, and after the loss of rank %d the others would have %d, "+
 			"but %d replicas of %d experts need %d; give each rank %d slots, or set LoadSlot (load)",
 			smallest, m.slots, largest, left, replicas, m.experts, need, (need+others-1)/others)
@@ -50,11 +49,22 @@ func (r roster) checkSpareSlots() error {
 	return nil
 }
 
+// checkCovered returns an error if the program has left an expert to ranks without slots, as a default placement does.
+func (r roster) checkCovered() error {
+	empty := slices.IndexFunc(r, func(m member) bool { return m.slots == 0 })
+	missing := slices.IndexFunc(r.holders(), func(ranks []int) bool { return len(ranks) == 0 })
+	if empty < 0 || missing < 0 {
+		return nil
+	}
+	return fmt.Errorf("no rank has loaded expert %d, and rank %d has no slots; "+
+		"load every expert on a rank with slots, or set LoadSlot (load)", missing%r[0].experts, empty)
+}
+
 // plannedSlots returns how many slots of each rank a plan may fill. With Config.Arrays one slot stays free, so that experts can move,
 // unless an expert would then have too few replicas.
 func (r roster) plannedSlots() []int {
 	all, reduced, total, byHost := make([]int, len(r)), make([]int, len(r)), 0, map[uint64]int{}
-	live := r.live()
+	live := r.withSlots()
 	for _, rank := range live {
 		m := &r[rank]
 		all[rank], reduced[rank] = m.slots, m.slots
@@ -64,7 +74,7 @@ func (r roster) plannedSlots() []int {
 		total += reduced[rank]
 		byHost[m.host] += reduced[rank]
 	}
-	m := &r[live[0]]
+	m := &r[r.first()]
 	enough := total >= min(m.minReplicas, len(live))*m.experts
 	for _, n := range byHost {
 		enough = enough && (len(byHost) == 1 || total-n >= m.experts)
@@ -115,9 +125,10 @@ func (r roster) handedOver(index int, holders []int) bool {
 // that lacks a replica, each such rank gives up one replica that is not in its target, provided that the expert has another one. The rank
 // then fetches an expert of its target, so every round makes progress.
 func (r roster) breakDeadlock(holders holderLists) {
-	live := r.live()
-	experts, least := r[live[0]].experts, min(r[live[0]].minReplicas, len(live))
-	fewest := slices.Repeat([]int{least}, r[live[0]].layers) // by layer: the lowest number of replicas among the experts that have at least one
+	live := r.withSlots()
+	first := &r[r.first()]
+	experts, least := first.experts, min(first.minReplicas, len(live))
+	fewest := slices.Repeat([]int{least}, first.layers) // by layer: the lowest number of replicas among the experts that have at least one
 	for index, ranks := range holders {
 		if len(ranks) > 0 {
 			fewest[index/experts] = min(fewest[index/experts], len(ranks))
@@ -137,7 +148,7 @@ func (r roster) breakDeadlock(holders holderLists) {
 // makeRoomForMissing frees the slots that the ranks need to load the experts that no rank holds.
 func (r roster) makeRoomForMissing() {
 	holders := holderLists(r.holders())
-	for _, rank := range r.live() {
+	for _, rank := range r.withSlots() {
 		m := &r[rank]
 		slots := make([]int, m.layers)
 		for _, index := range m.target {

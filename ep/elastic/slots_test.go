@@ -30,7 +30,8 @@ func settle(t *testing.T, r roster, loads []int64, watchers ...func(proposal)) (
 		} else if p.next == finished {
 			tolerance, unbalanced = 0.05, false
 		}
-		for _, rank := range r.live() {
+		active := r.active()
+		for _, rank := range active.Slots() {
 			w := worker{roster: p.roster, rank: rank, checksums: make(checksums, len(loads))}
 			w.log = slog.New(slog.DiscardHandler)
 			n := w.plan(func() ([]int, error) {
@@ -78,10 +79,15 @@ func (m *member) obtain(n needs, stalled bool) progress {
 // Layouts with few spare slots go through losses, returns and drains, while the loads shift.
 func TestTightLayoutsRestoreEveryExpert(t *testing.T) {
 	random := rand.New(rand.NewPCG(3, 4))
-	for range 40 {
+	for job := range 60 {
 		ranks, slots := 4+random.IntN(9), 2+random.IntN(6)
 		experts := (ranks-1)*slots - random.IntN(2*slots)
+		attention := job / 40 * (1 + job%4) // these ranks come first
+		ranks += attention
 		fresh := func(rank int) member {
+			if rank < attention {
+				return member{id: 1, layers: 1, experts: experts, minReplicas: 2, host: uint64(1 + rank%2)}
+			}
 			return member{id: 1, layers: 1, experts: experts, minReplicas: 2, slots: slots, usesArrays: true, canLoad: true, acceptsOne: true, host: uint64(1 + rank/4)}
 		}
 		r, loads := make(roster, ranks), make([]int64, experts)
@@ -96,6 +102,9 @@ func TestTightLayoutsRestoreEveryExpert(t *testing.T) {
 			}
 			a, _ := settle(t, r, loads)
 			require.Zero(t, a.health.Missing, "after a return")
+			for _, m := range a.roster[:attention] {
+				require.Empty(t, m.replicas)
+			}
 			r = slices.Clone(a.roster)
 			victim, lacking := random.IntN(ranks), 0
 			if turn%3 == 0 {
@@ -105,11 +114,11 @@ func TestTightLayoutsRestoreEveryExpert(t *testing.T) {
 			} else {
 				r[victim], r[random.IntN(ranks)] = member{}, member{}
 				rounds := 4
-				if live := r.live(); turn%3 == 1 {
+				if live := r.withSlots(); turn%3 == 1 {
 					r[live[random.IntN(len(live))]].format, rounds = brokenStorage, 30
 				}
 				a, lacking = settle(t, r, loads)
-				require.Equal(t, len(r.live())*slots < experts, a.health.NoRoom)
+				require.Equal(t, len(r.withSlots())*slots < experts, a.health.NoRoom)
 				require.True(t, a.health.NoRoom || a.health.Missing == 0 && lacking <= rounds, "%+v after %d", a.health, lacking)
 			}
 			r = slices.Clone(a.roster)
@@ -141,7 +150,7 @@ func TestFullRanksRestoreAllReplicas(t *testing.T) {
 			r[rank] = m
 			a, lacking := settle(t, r, loads)
 			r = slices.Clone(a.roster)
-			require.True(t, a.health.SurvivesRank && lacking == 0, "turn %d, with %d ranks", turn, len(r.live()))
+			require.True(t, a.health.SurvivesRank && lacking == 0, "turn %d, with %d ranks", turn, len(r.withSlots()))
 		}
 	}
 }

@@ -100,7 +100,7 @@ func runSyncRank(args []string, out io.Writer) error {
 		if m.sinceLoads == 0 {
 			m.cfg.RebalanceEvery = -1
 		}
-		line.Busy, line.Ranks = status.Busy, len(m.last.roster.live())
+		line.Busy, line.Ranks = status.Busy, len(m.last.roster.withSlots())
 		line.Slow = m.Placement(0).Shares != nil
 		need(0, json.NewEncoder(out).Encode(line))
 	}

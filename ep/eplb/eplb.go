@@ -33,7 +33,7 @@ type Layout [][]int
 type Problem struct {
 	// Loads has the number of tokens of each expert, in any unit. If all are zero, they count as equal.
 	Loads []float64
-	// Slots has the number of experts that each rank can hold: 0 for one that is lost.
+	// Slots has the number of experts that each rank can hold: 0 for one that is lost, or is to hold none.
 	Slots []int
 	// Hosts has a number for each rank that is equal for ranks which can fail together. nil means one host.
 	Hosts []uint64

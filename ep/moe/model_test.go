@@ -18,6 +18,18 @@ const hidden = 4
 type sizes struct {
 	Layers, Experts, TopK, Slots int
 	Arrays                       bool
+	AttentionEvery               int // each such rank has no slots, and no other has requests
+}
+
+func (s sizes) isAttention(rank int) bool { return s.AttentionEvery > 0 && rank%s.AttentionEvery == 0 }
+
+// modelOf returns an attention rank no more than it needs.
+func (s sizes) modelOf(rank int, c *counters) Model {
+	m := s.model(c)
+	if s.isAttention(rank) {
+		m.Expert, m.Weights = nil, elastic.Config{Layers: s.Layers}
+	}
+	return m
 }
 
 func weightsOf(layer, expert int) []float32 {

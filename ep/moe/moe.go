@@ -17,7 +17,9 @@ import (
 	"github.com/serry-project/serry/pg"
 )
 
-// Model describes the experts. All ranks give the same, and so does a replacement.
+// Model describes the experts. All ranks give the same, and so does a replacement. Only Weights.Slots may differ.
+//
+// A rank with 0 slots is an attention rank: it needs neither weights nor Expert. An expert rank is one that gives Serve no passes.
 type Model struct {
 	// Shape has the sizes and types of a step: at least Experts, TopK and Hidden. Serve sets Policy and Uncovered.
 	// It refuses GPU, MaxRows, CombineOnly, Handles and the layout PerRank.
@@ -86,7 +88,7 @@ func (m *Model) check(ranks int) error {
 	s, w := &m.Shape, &m.Weights
 	ownsSteps := s.MaxRows != 0 || s.Handles != 0 || s.CombineOnly
 	switch {
-	case m.Expert == nil:
+	case m.Expert == nil && w.Slots != 0:
 		return errors.New("Model.Expert is nil")
 	case s.GPU || s.Layout == ep.PerRank || ownsSteps:
 		return errors.New("Model.Shape sets GPU, MaxRows, CombineOnly, Handles or the layout PerRank; use package ep for those")

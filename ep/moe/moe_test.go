@@ -68,7 +68,7 @@ func (c *cluster) start(ranks ...int) {
 	for _, rank := range ranks {
 		ctx, stop := context.WithCancel(context.Background())
 		w, cfg := &worker{passes: make(chan Pass), stop: stop, ended: make(chan struct{})}, c.cfg
-		model := c.model(&w.counters)
+		model := c.modelOf(rank, &w.counters)
 		if c.change != nil {
 			c.change(rank, &model)
 		}
@@ -173,6 +173,37 @@ func TestLossesGrowthAndDrains(t *testing.T) {
 		for rank := range c.ranks {
 			require.NoError(t, c.end(rank))
 		}
+	}
+}
+
+// Ranks 0 and 3 are attention ranks, and so is 6.
+func TestAttentionRanksOutliveAllExpertRanks(t *testing.T) {
+	for _, arrays := range []bool{false, true} {
+		s := sizes{Layers: 3, Experts: 8, TopK: 2, Slots: 4, Arrays: arrays, AttentionEvery: 3}
+		c := newCluster(t, 6, s, pg.Options{}, func(rank int, m *Model) {
+			if rank == 5 && !arrays {
+				m.Weights.Slots = 6
+			}
+		})
+		stop := c.keepBusy(0, 3)
+		c.untilComputing(1)
+		c.kill(1)
+		c.ranks[2].stop()
+		require.NoError(t, c.end(2))
+		c.cfg.Size++
+		c.start(6)
+		require.NoError(t, c.pass(6))
+		stop()
+
+		c.kill(4)
+		c.kill(5)
+		require.Eventually(t, func() bool { return errors.Is(c.pass(0), ErrUnavailable) }, limit, time.Millisecond)
+		c.start(1)
+		c.start(2)
+		require.Eventually(t, func() bool { return c.pass(3) == nil }, limit, time.Millisecond)
+		c.ranks[0].stop()
+		require.NoError(t, c.end(0), "an attention rank needs no room for its drain")
+		require.NoError(t, c.pass(6))
 	}
 }
 
@@ -431,8 +462,9 @@ func TestBadModelsAreRefused(t *testing.T) {
 		"sets GPU":            func(m *Model) { m.Shape.Layout = ep.PerRank },
 		"Config.Load is nil":  func(m *Model) { m.Weights.Load = nil },
 		"neither LoadSlot":    func(m *Model) { m.Weights.Load, m.Weights.Arrays = nil, [][][]byte{} },
-		"raise Slots":         func(m *Model) { m.Weights.Slots = 7 },
-		"Config.Slots is 0":   func(m *Model) { m.Weights.Slots = 0 },
+		"give each rank 8":    func(m *Model) { m.Weights.Slots = 7 },
+		"no rank has any":     func(m *Model) { m.Weights.Slots = 0 },
+		"Config.Slots is -1":  func(m *Model) { m.Weights.Slots = -1 },
 	} {
 		c := newCluster(t, 1, small, pg.Options{}, func(_ int, m *Model) { change(m) })
 		require.ErrorContains(t, c.end(0), want)

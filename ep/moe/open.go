@@ -22,7 +22,8 @@ func open(stopping context.Context, w *pg.World, m Model, passes <-chan Pass) (*
 		return nil, err
 	}
 	brings := m.Weights.Initial != nil || m.Weights.Loaded != nil || isReplacement
-	if !brings && m.Weights.Arrays != nil && m.Weights.LoadSlot == nil {
+	needsLoads := !brings && m.Weights.Slots > 0
+	if needsLoads && m.Weights.Arrays != nil && m.Weights.LoadSlot == nil {
 		return nil, errors.New("Model.Weights has Arrays, but neither LoadSlot nor Loaded")
 	}
 	root, err := ep.New(stopping, w.Group, m.Shape)

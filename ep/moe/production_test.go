@@ -27,6 +27,7 @@ func TestMain(m *testing.M) { harness.Main(m, map[string]harness.Program{"rank":
 type workerArgs struct {
 	Sizes          sizes
 	Rank, Size     int
+	Capacity       int
 	Dir, Listen    string
 	Rejoin         bool
 	HeartbeatLimit time.Duration
@@ -36,6 +37,7 @@ type workerArgs struct {
 type outcome struct {
 	Error       string
 	Unavailable bool
+	Attention   bool
 	Loads, Rows int64
 	Pause       time.Duration // the longest time between two successful steps since the previous line
 }
@@ -52,7 +54,8 @@ func runWorker(args []string, out io.Writer) error {
 		return err
 	}
 	w, err := pg.Join(ctx, pg.Config{
-		Rank: a.Rank, Size: a.Size, Listen: a.Listen, Rejoin: a.Rejoin, Store: store, Log: slog.Default(),
+		Rank: a.Rank, Size: a.Size, Capacity: a.Capacity, Listen: a.Listen, Rejoin: a.Rejoin, Store: store,
+		Log:     slog.Default(),
 		Options: pg.Options{Timeout: 5 * time.Minute}, HeartbeatLimit: a.HeartbeatLimit,
 	})
 	if err != nil {
@@ -62,23 +65,30 @@ func runWorker(args []string, out io.Writer) error {
 	var printing sync.Mutex
 	var pauses pauseMeter
 	passes := make(chan Pass)
+	report := func(o outcome) {
+		o.Loads, o.Rows, o.Pause = c.loads.Load(), c.rows.Load(), pauses.take()
+		printing.Lock()
+		defer printing.Unlock()
+		_ = json.NewEncoder(out).Encode(o)
+	}
 	go func() {
+		for a.Sizes.AttentionEvery > 0 && !a.Sizes.isAttention(a.Rank) { // an expert rank
+			report(outcome{})
+			time.Sleep(200 * time.Millisecond)
+		}
 		for random := rand.New(rand.NewPCG(uint64(a.Rank), 103)); ; time.Sleep(20 * time.Millisecond) {
 			seed := random.Uint64()
 			passes <- func(step Step) {
-				var o outcome
+				o := outcome{Attention: a.Sizes.isAttention(a.Rank)}
 				if err := a.Sizes.forward(pauses.wrap(step), seed); err != nil {
 					o.Error, o.Unavailable = err.Error(), errors.Is(err, ErrUnavailable)
 					time.Sleep(200 * time.Millisecond)
 				}
-				o.Loads, o.Rows, o.Pause = c.loads.Load(), c.rows.Load(), pauses.take()
-				printing.Lock()
-				defer printing.Unlock()
-				_ = json.NewEncoder(out).Encode(o)
+				report(o)
 			}
 		}
 	}()
-	return Serve(ctx, w, a.Sizes.model(&c), passes)
+	return Serve(ctx, w, a.Sizes.modelOf(a.Rank, &c), passes)
 }
 
 // fleet is a worker process for each rank, on hosts that are network namespaces.
@@ -93,7 +103,8 @@ type fleet struct {
 
 func (f *fleet) start(ranks ...int) {
 	for _, rank := range ranks {
-		a, host := f.args, f.hosts[rank*len(f.hosts)/f.args.Size]
+		a, host := f.args, f.hosts[rank*len(f.hosts)/f.args.Capacity]
+		a.Size = max(a.Size, rank+1)
 		a.Rank, a.Listen = rank, host.IP
 		args, err := json.Marshal(a)
 		require.NoError(f, err)
@@ -132,7 +143,7 @@ func (f *fleet) until(what string, ok func(outcome) bool) {
 }
 
 func (f *fleet) untilServing(what string) {
-	f.until(what, func(o outcome) bool { return o.Error == "" && o.Rows > 0 })
+	f.until(what, func(o outcome) bool { return o.Error == "" && o.Attention == (o.Rows == 0) })
 }
 
 // check requires that every Pass so far has had the right sums, unless it may be unavailable.
@@ -151,8 +162,12 @@ func (f *fleet) check(mayBeUnavailable bool) (passes int, loads int64) {
 // startFleet returns when all ranks serve. Those that start later are replacements. There are at least 4 hosts,
 // with at most 8 ranks each.
 func startFleet(t testing.TB, size int, s sizes, heartbeatLimit time.Duration) (f *fleet, everybody []int) {
-	f = &fleet{TB: t, hosts: harness.Hosts(t, max(size/8, 4)), ranks: map[int]*harness.Proc{}, began: time.Now()}
-	f.args = workerArgs{Sizes: s, Size: size, Dir: t.TempDir(), HeartbeatLimit: heartbeatLimit}
+	hosts, capacity := max(size/8, 4), size
+	if s.AttentionEvery > 0 { // it may grow by a host
+		hosts, capacity = hosts+1, size+size/hosts
+	}
+	f = &fleet{TB: t, hosts: harness.Hosts(t, hosts), ranks: map[int]*harness.Proc{}, began: time.Now()}
+	f.args = workerArgs{Sizes: s, Size: size, Capacity: capacity, Dir: t.TempDir(), HeartbeatLimit: heartbeatLimit}
 	for rank := range size {
 		everybody = append(everybody, rank)
 	}
@@ -206,6 +221,37 @@ func TestProductionShape(t *testing.T) {
 func TestSmallProductionShape(t *testing.T) {
 	long.Slow(t)
 	throughLosses(t, 12, sizes{Layers: 4, Experts: 48, TopK: 8, Slots: 5, Arrays: true}, 15*time.Second)
+}
+
+// throughRoles grows by a host, and kills, replaces and drains ranks of both kinds. No Pass may fail.
+func throughRoles(t *testing.T, size int, s sizes, heartbeatLimit time.Duration) {
+	f, everybody := startFleet(t, size, s, heartbeatLimit)
+	for rank := size; rank < f.args.Capacity; rank++ {
+		everybody = append(everybody, rank)
+	}
+	f.start(everybody[size:]...)
+	f.untilServing("a further host")
+	for _, how := range []syscall.Signal{syscall.SIGKILL, syscall.SIGTERM} {
+		f.end(how, 0, 1)
+		f.untilServing(fmt.Sprintf("an attention rank and an expert rank have been %v", how))
+		f.start(0, 1)
+		f.untilServing("their replacements")
+	}
+	f.end(syscall.SIGTERM, everybody[:f.args.Capacity-size]...)
+	f.untilServing("the drain of a host")
+	f.end(syscall.SIGTERM, everybody[f.args.Capacity-size:]...)
+	f.check(false)
+}
+
+// TestProductionShapeWithRoles has 8 attention ranks and 24 expert ranks.
+func TestProductionShapeWithRoles(t *testing.T) {
+	long.Only(t)
+	throughRoles(t, 32, sizes{Layers: 58, Experts: 256, TopK: 8, Slots: 12, Arrays: true, AttentionEvery: 4}, 40*time.Second)
+}
+
+func TestSmallProductionShapeWithRoles(t *testing.T) {
+	long.Slow(t)
+	throughRoles(t, 8, sizes{Layers: 4, Experts: 24, TopK: 8, Slots: 7, Arrays: true, AttentionEvery: 2}, 15*time.Second)
 }
 
 // TestKimiLayout has Kimi K2's 384 experts in 512 slots, on 128 ranks of 16 hosts. On a few cores that is an extreme

@@ -129,9 +129,10 @@ class Repair:
     Args:
         buffer: one that knows its number of experts.
         weights: for each layer, a tensor or a sequence of tensors in host memory, each contiguous and [slots, ...]. An expert has the
-            same slot in all tensors of its layer.
+            same slot in all tensors of its layer. The number of slots may differ between ranks. With 0, the rank only sends tokens.
         loaded: the experts that the first slots of every layer hold already. By default these are buffer.local_experts() at the start,
-            and none on a replacement, which fetches its experts from the other ranks. With load, pass an empty list: the ranks
+            and none on a rank without slots, or on a replacement, which fetches its experts from the other ranks.
+            With load, pass an empty list: the ranks
             then load in the background, so that a slow one is not late.
         replicas: how many replicas of each expert to keep, as far as the slots allow.
         bytes_per_second: the most that this rank fetches.
@@ -175,7 +176,8 @@ class Repair:
                     raise ValueError("buffer must be made with num_experts or placement")
                 buffer._refuse_if_captured("a Repair")
                 tensors = _checked(weights)
-                held = ([] if joining else buffer.local_experts()) if loaded is None else loaded
+                starts_empty = joining or not len(tensors[0][0])
+                held = ([] if starts_empty else buffer.local_experts()) if loaded is None else loaded
                 config = _configure(tensors, buffer.num_experts, held)
                 config.replicas = _checks.number("replicas", replicas, 2, 1024)
                 config.bytes_per_second = _checks.number("bytes_per_second", bytes_per_second, 1, 1 << 62)
@@ -362,7 +364,7 @@ def _checked(weights: Any) -> list[list[torch.Tensor]]:
             if not isinstance(t, torch.Tensor) or not t.is_cpu or t.layout != torch.strided:
                 found = f"on {t.device} with the layout {t.layout}" if isinstance(t, torch.Tensor) else f"a {type(t).__name__}"
                 raise ValueError(f"weights[{i}][{j}] must be a dense tensor in host memory, but is {found}")
-            if not t.dim() or not t.numel() or not t.is_contiguous():
+            if not t.dim() or 0 in t.shape[1:] or not t.is_contiguous():
                 found = f"the shape {list(t.shape)} and the strides {t.stride()}"
                 raise ValueError(f"weights[{i}][{j}] must be contiguous and [slots, ...], but has {found}")
             if len(t) != len(layers[0][0]):
@@ -384,7 +386,7 @@ def _configure(layers: list[list[torch.Tensor]], experts: int, loaded: Any) -> _
         raise ValueError(f"loaded must name each expert once, but is {ids}")
     if len(ids) > slots:
         raise ValueError(f"weights has {slots} slots, but this rank holds {len(ids)} experts: add slots, or use fewer replicas")
-    arrays = [_Array(t.data_ptr(), t.nbytes // slots) for layer in layers for t in layer]
+    arrays = [_Array(t.data_ptr(), t.nbytes // max(slots, 1)) for layer in layers for t in layer]
     config = _Config(layers=len(layers), experts=experts, slots=slots, arrays=len(layers[0]), loaded_count=len(ids))
     config.weights, config.loaded = (_Array * len(arrays))(*arrays), (c_int32 * len(ids))(*ids)
     formats = (", ".join(f"{str(t.dtype).removeprefix('torch.')} {list(t.shape[1:])}" for t in layer) for layer in layers)
