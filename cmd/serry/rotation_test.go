@@ -187,6 +187,28 @@ func rotateSecret(t *testing.T, old, next string) {
 	require.NotContains(t, p.output.String()+job.String()+secondOut.String(), "newnew")
 }
 
+func TestAnOwnerThatMissesARotation(t *testing.T) {
+	old, next := strings.Repeat("old", 11)+"\n", strings.Repeat("new", 11)+"\n"
+	common, own := filepath.Join(t.TempDir(), "common"), filepath.Join(t.TempDir(), "own")
+	swapFile(t, common, old)
+	swapFile(t, own, old)
+	t.Setenv("SERRY_LINKS", "tcp")
+	t.Setenv("SERRY_LOG", "info")
+	t.Setenv("SERRY_SECRET_FILE", common)
+	p := &testPool{t: t}
+	p.startMaster(fmt.Sprintf("--listen %s --dir %s", freePort(t), t.TempDir()))
+	t.Setenv("SERRY_SECRET_FILE", own)
+	p.serve("--memory 32MiB --name behind")
+	t.Setenv("SERRY_SECRET_FILE", common)
+	p.store(0, "value", "put key")
+
+	swapFile(t, common, next+old, p.output)
+	require.Contains(t, p.store(0, "", "get key"), "value")
+	require.Contains(t, p.store(0, "", "stat"), "refuses the first line of SERRY_SECRET_FILE")
+	swapFile(t, common, next, p.output)
+	require.Regexp(t, "new connections to the owner behind fail: .*authentication failed", p.store(0, "", "stat"))
+}
+
 // awaitAll waits until a rank's process, other than the one given, is in a view of three, and returns it.
 func (w *world) awaitAll(out *output, rank, other int) (pid int) {
 	require.Eventually(w.t, func() bool {

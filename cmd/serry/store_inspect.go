@@ -19,6 +19,7 @@ import (
 
 	"github.com/serry-project/serry/cmd/serry/internal/admin"
 	"github.com/serry-project/serry/internal/base/bytesize"
+	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/base/progress"
 	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/store"
@@ -93,8 +94,8 @@ func (c *storeFlags) statCommand() *cobra.Command {
 				if err != nil {
 					return err
 				}
-				if c.TLS != nil {
-					warnOfCertificates(ctx, cmd.ErrOrStderr(), client, &pool)
+				if c.TLS != nil || keyfile.InEnvironment() {
+					warnOfRefusals(ctx, cmd.ErrOrStderr(), client, &pool)
 				}
 				if c.json {
 					return printJSON(out, pool)
@@ -113,9 +114,9 @@ func (c *storeFlags) statCommand() *cobra.Command {
 	}, 1)
 }
 
-// warnOfCertificates names the owners that refuse a new connection. The master cannot know of an owner's expired
-// certificate, because their established connection goes on.
-func warnOfCertificates(ctx context.Context, out io.Writer, client *store.Client, pool *info.Pool) {
+// warnOfRefusals names the owners that refuse a new connection. The master cannot know of an owner's expired
+// certificate or outdated secret, because their established connection goes on.
+func warnOfRefusals(ctx context.Context, out io.Writer, client *store.Client, pool *info.Pool) {
 	ctx, cancel := context.WithTimeout(ctx, peernet.HandshakeTime)
 	defer cancel()
 	problems, tried := make([]error, len(pool.Segments)), map[string]bool{"": true}

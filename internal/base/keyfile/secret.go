@@ -5,9 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
-	"regexp"
 	"slices"
-	"strings"
 	"sync"
 
 	"github.com/serry-project/serry/internal/base/knob"
@@ -26,14 +24,9 @@ type Secret struct {
 	file  *File[Secrets]
 }
 
-// Secrets is the value of a Secret at one time.
-type Secrets struct {
-	// Used has the secret to present to a peer: the file's first line. If the file has more, its whole text
-	// follows, for a peer that has refused the first. That peer may have the same text in SERRY_SECRET.
-	Used []string
-	// Accepted has all secrets that a peer may present. It begins with the first of Used.
-	Accepted []string
-}
+// Secrets is the value of a Secret at one time: the file's lines, in the order in which to present them to a peer.
+// If the file has several, its whole text follows, because a peer may have that text in SERRY_SECRET.
+type Secrets []string
 
 // OpenSecret returns the given secret, or if that is empty the one of SERRY_SECRET_FILE or SERRY_SECRET.
 func OpenSecret(given string, log *slog.Logger) (s Secret, err error) {
@@ -54,7 +47,7 @@ func OpenEncrypting(given string, hasTLS bool, log *slog.Logger) (Secret, error)
 		return s, err
 	}
 	s.Encrypts = true
-	if !s.IsSet() || isShort(s.all().Used[0]) {
+	if !s.IsSet() || isShort(s.all()[0]) {
 		return s, errShort
 	}
 	return s, nil
@@ -91,9 +84,9 @@ func (s Secret) all() Secrets {
 	case s.file != nil:
 		return s.file.Get()
 	case s.fixed != "":
-		return Secrets{Used: []string{s.fixed}, Accepted: []string{s.fixed}}
+		return Secrets{s.fixed}
 	}
-	return Secrets{}
+	return nil
 }
 
 // Get returns the present secrets. If s.Encrypts, those are only the long ones.
@@ -102,8 +95,7 @@ func (s Secret) Get() Secrets {
 	if !s.Encrypts {
 		return all
 	}
-	long := func(list []string) []string { return slices.DeleteFunc(slices.Clone(list), isShort) }
-	return Secrets{Used: long(all.Used), Accepted: long(all.Accepted)}
+	return slices.DeleteFunc(slices.Clone(all), isShort)
 }
 
 // Watch calls changed after each change of the secrets, until stop has returned. changed must not block.
@@ -135,8 +127,8 @@ func secretFile(path string, log *slog.Logger) (*File[Secrets], error) {
 			return earlier, err
 		}
 		secrets, err := parseSecrets(text)
-		wasLong := encrypts && len(earlier.Used) > 0 && !isShort(earlier.Used[0])
-		if err == nil && wasLong && isShort(secrets.Used[0]) {
+		wasLong := encrypts && len(earlier) > 0 && !isShort(earlier[0])
+		if err == nil && wasLong && isShort(secrets[0]) {
 			err = errShort
 		}
 		if err != nil {
@@ -155,56 +147,6 @@ func secretFile(path string, log *slog.Logger) (*File[Secrets], error) {
 	}
 	shared.file = file
 	return file, nil
-}
-
-// wrappedBase64 matches Base64 that a tool has wrapped, if its last line is short enough to be guessed.
-var wrappedBase64 = regexp.MustCompile(`^(([A-Za-z0-9+/]{64}\n)+|([A-Za-z0-9+/]{76}\n)+)([A-Za-z0-9+/=]{4}){1,3}$`)
-
-// withoutWeakLines drops the lines that are only guessable parts of one secret of several lines.
-func withoutWeakLines(text string) string {
-	first, _, _ := strings.Cut(text, "\n")
-	isHex := strings.Trim(first, "0123456789abcdefABCDEF") == ""
-	if wrappedBase64.MatchString(text) && !isHex {
-		return text[:strings.LastIndex(text, "\n")]
-	}
-	return text
-}
-
-// parseSecrets parses a file of secrets. A line means what it would mean in SERRY_SECRET, so the file has no comments.
-func parseSecrets(text string) (s Secrets, err error) {
-	if strings.Contains(text, "\x00") {
-		return s, errNotText
-	}
-	whole := knob.Unquote(text)
-	text = strings.TrimSpace(lineEnds.Replace(text))
-	if strings.HasPrefix(text, "-----BEGIN ") { // PEM is one secret, and some of its lines are well known
-		return Secrets{Used: []string{whole}, Accepted: []string{whole}}, nil
-	}
-	for line := range strings.Lines(withoutWeakLines(text)) {
-		if secret := knob.Unquote(line); secret != "" {
-			s.Accepted = append(s.Accepted, secret)
-		}
-	}
-	if len(s.Accepted) == 0 {
-		return s, fmt.Errorf("%w: write one secret on each line", ErrEmpty)
-	}
-	s.Used = []string{s.Accepted[0]}
-	if whole != s.Accepted[0] {
-		s.Used, s.Accepted = append(s.Used, whole), append(s.Accepted, whole)
-	}
-	return s, nil
-}
-
-// doubt returns a warning about secrets that probably do not do what their author wants, or "".
-func (s Secrets) doubt(encrypts bool) string {
-	isComment := func(secret string) bool { return strings.HasPrefix(secret, "#") }
-	switch {
-	case slices.ContainsFunc(s.Accepted, isComment):
-		return "a line that begins with # is a secret too; to revoke a secret, delete its line"
-	case encrypts && slices.ContainsFunc(s.Accepted, isShort):
-		return fmt.Sprintf("with SERRY_ENCRYPT=on, a line of fewer than %d characters is not accepted as a secret", minEncrypting)
-	}
-	return ""
 }
 
 var plainText sync.Once

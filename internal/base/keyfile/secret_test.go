@@ -16,6 +16,8 @@ import (
 	"github.com/serry-project/serry/internal/base/knob"
 )
 
+const strong = "5f1d0c9a7be34a61c2d8e90f13b7a456"
+
 // logged collects a log that a background reload may write to.
 type logged struct {
 	mu   sync.Mutex
@@ -49,11 +51,10 @@ func useFile(t *testing.T, text string) string {
 func TestALineMeansWhatTheVariableMeans(t *testing.T) {
 	for _, secret := range []string{"a b", "#a", "a#b,c:d=", `"quoted"`, "'a", "\tä\xff ", "{}", "- a"} {
 		t.Setenv("SERRY_SECRET", secret)
-		for _, form := range []string{"%s", "%s\n", "\ufeff%s\r\n", "\n%s\rnew\r", "%s\n\nnew\n"} {
+		for _, form := range []string{"%s", "%s\n", "\ufeff%s\r\n", "\n%s\r" + strong + "\r", "%s\n\n" + strong} {
 			s, err := parseSecrets(fmt.Sprintf(form, secret))
 			require.NoError(t, err)
-			require.Equal(t, knob.Secret.Value(), s.Used[0], "%q in %q", secret, form)
-			require.Equal(t, s.Used[0], s.Accepted[0])
+			require.Equal(t, knob.Secret.Value(), s[0], "%q in %q", secret, form)
 		}
 	}
 }
@@ -69,8 +70,47 @@ func TestASecretOfSeveralLines(t *testing.T) {
 	} {
 		s, err := parseSecrets(text)
 		require.NoError(t, err)
-		require.Contains(t, s.Used, strings.TrimSpace(text))
-		require.Equal(t, append(lines, strings.TrimSpace(text)), s.Accepted)
+		require.Equal(t, append(lines, strings.TrimSpace(text)), []string(s))
+	}
+}
+
+func TestAFileThatIsSomethingElseIsRefused(t *testing.T) {
+	for text, cause := range map[string]string{
+		"{\n  \"secret\": \"%s\"\n}\n":                     "JSON",
+		"{\r\n\"a\":\"b\"\r\n}\r\n%s\r\n":                  "JSON",
+		"[\"a\",\n\"%s\"]":                                 "JSON",
+		"apiVersion: v1\nsecret: %s\n":                     "YAML",
+		"data:\n  secret: %s\n":                            "YAML",
+		"[default]\nsecret = %s\n":                         "INI",
+		"USER=admin\nSECRET=%s\n":                          "a list of variables",
+		"<secret>\n%s\n</secret>\n":                        "XML",
+		"%s\n-----BEGIN KEY-----\nZz\n-----END KEY-----\n": "PEM",
+		"\x8f\x3a\xc1%s\nQ":                                "random bytes",
+		"Q\r\x01%s":                                        "random bytes",
+	} {
+		path := useFile(t, fmt.Sprintf(text, strong))
+		_, err := OpenSecret("", nil)
+		require.ErrorContains(t, err, path+": the file looks like "+cause, text)
+		require.NotContains(t, err.Error(), strong)
+	}
+}
+
+func TestAShortSecretWorksWithAWarning(t *testing.T) {
+	for text, warning := range map[string]string{
+		"sesame\n":                     "fewer than 16",
+		"sesame\n" + strong:            "fewer than 16",
+		strong + "\nsesame\n":          "fewer than 16",
+		`{"sesame": "` + strong + `"}`: "its whole line",
+		strong + "\n" + strong + "\n":  "",
+	} {
+		useFile(t, text)
+		log := &logged{}
+		s, err := OpenSecret("", slog.New(slog.NewTextHandler(log, nil)))
+		require.NoError(t, err)
+		require.Subset(t, []string(s.Get()), strings.Split(strings.TrimSpace(text), "\n"))
+		require.Contains(t, log.String(), warning)
+		require.Equal(t, warning == "", log.String() == "")
+		require.NotContains(t, log.String(), "sesame")
 	}
 }
 
@@ -79,7 +119,7 @@ func TestTheOrderOfSources(t *testing.T) {
 		s, err := OpenSecret(given, nil)
 		require.NoError(t, err)
 		require.Equal(t, s.IsSet(), given != "" || InEnvironment())
-		return s.Get().Used
+		return s.Get()
 	}
 	require.Empty(t, first(""))
 	t.Setenv("SERRY_SECRET", "variable")
@@ -125,12 +165,12 @@ func TestARemovedSecretStaysRevoked(t *testing.T) {
 		damage()
 		later, err := OpenSecret("", nil)
 		require.NoError(t, err)
-		require.Equal(t, []string{"sesame2"}, later.Get().Accepted)
+		require.Equal(t, Secrets{"sesame2"}, later.Get())
 	}
 	replace(t, path, "sesame3\n#sesame2\n")
 	s.file.Reload()
 	s.file.Reload()
-	require.NotContains(t, s.Get().Accepted, "sesame2")
+	require.NotContains(t, s.Get(), "sesame2")
 	require.Equal(t, 1, strings.Count(log.String(), "begins with # is a secret too"))
 	require.Contains(t, log.String(), "keeping the earlier contents")
 	require.NotContains(t, log.String(), "sesame")
@@ -154,10 +194,10 @@ func TestEncryptionNeedsLongSecrets(t *testing.T) {
 	s, err := OpenEncrypting("", false, quiet)
 	require.NoError(t, err)
 	want := []string{long, long + "\nshort"}
-	require.Equal(t, Secrets{Used: want, Accepted: want}, s.Get())
+	require.Equal(t, Secrets(want), s.Get())
 	replace(t, path, "short")
 	s.file.Reload()
-	require.Equal(t, Secrets{Used: want, Accepted: want}, s.Get(), "the file is invalid")
+	require.Equal(t, Secrets(want), s.Get(), "the file is invalid")
 }
 
 func TestAPipeIsReadOnce(t *testing.T) {
@@ -183,9 +223,8 @@ func FuzzSecrets(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, text string) {
 		if s, err := parseSecrets(text); err == nil {
-			require.NotContains(t, s.Accepted, "")
-			require.Equal(t, s.Used[0], s.Accepted[0])
-			require.Subset(t, s.Accepted, s.Used)
+			require.NotContains(t, s, "")
+			require.NotEmpty(t, s)
 		}
 	})
 }

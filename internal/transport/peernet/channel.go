@@ -141,7 +141,7 @@ func (c *Channel) opening(kind Kind, want [16]byte, serverName string) opening {
 
 // dialStream opens a stream on a connection from dial.
 func (c *Channel) dialStream(ctx context.Context, o opening, dial func() (net.Conn, error)) (*Stream, error) {
-	return c.cfg.withEachKey(func(key []byte) (*Stream, error) {
+	return c.withEachKey(func(key []byte) (*Stream, error) {
 		conn, err := dial()
 		if err != nil {
 			return nil, err

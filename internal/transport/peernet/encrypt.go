@@ -55,7 +55,7 @@ func derivedTLS(id [16]byte, key []byte) (*tls.Config, error) {
 
 // keyNamed returns the accepted key with this server name, or nil.
 func (cfg *ChannelConfig) keyNamed(name string) []byte {
-	for _, key := range cfg.keyring().accepted {
+	for _, key := range cfg.keyring() {
 		if cfg.encrypts() && serverNameOf(key) == name {
 			return key
 		}

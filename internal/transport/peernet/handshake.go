@@ -169,7 +169,7 @@ func hostOf(conn net.Conn) string {
 
 // openOnce is open for a caller that has only one connection, and so can try only the first key.
 func (cfg *ChannelConfig) openOnce(ctx context.Context, o opening, conn net.Conn) (*Stream, error) {
-	used := cfg.keyring().used
+	used := cfg.keyring()
 	if len(used) == 0 {
 		_ = conn.Close()
 		return nil, errNoLongSecret
@@ -249,7 +249,7 @@ func (s *Stream) accept(e *Endpoint, used protection, greeted func()) (*Channel,
 	}
 	greeted()
 	s.ctx, s.Kind, s.ID, h.own = c.tasks.ctx, h.other.kind, h.other.challenge, &c.credentials
-	h.keys = c.cfg.keyring().accepted
+	h.keys = c.cfg.keyring()
 	if err := c.admit(s, h.other.session, used); err != nil {
 		return nil, s.Refuse(err)
 	}

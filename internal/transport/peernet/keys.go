@@ -8,25 +8,19 @@ import (
 	"slices"
 )
 
-// keyring holds a channel's keys at one time. Without a secret, each list has one empty key.
-type keyring struct {
-	used     [][]byte // a dialler proves the first, and on a new connection the next if that was refused
-	accepted [][]byte // an acceptor answers with the key that the dialler has proved
-}
-
 // OneKey returns a ChannelConfig.Keys that never changes.
 func OneKey(key []byte) func() [][]byte { return func() [][]byte { return [][]byte{key} } }
 
-func (cfg *ChannelConfig) keyring() keyring {
+// keyring returns the channel's present keys, or one empty key if it has no secret. A dialler proves the first,
+// and on a new connection the next if that was refused. An acceptor answers with the key that was proved.
+func (cfg *ChannelConfig) keyring() [][]byte {
 	switch {
 	case cfg.Keys != nil:
-		keys := cfg.Keys()
-		return keyring{keys[:min(1, len(keys))], keys}
+		return cfg.Keys()
 	case cfg.Secret.IsSet():
-		secrets := cfg.Secret.Get()
-		return keyring{cfg.derive(secrets.Used), cfg.derive(secrets.Accepted)}
+		return cfg.derive(cfg.Secret.Get())
 	}
-	return keyring{[][]byte{nil}, [][]byte{nil}}
+	return [][]byte{nil}
 }
 
 // derive returns the channel's key for each secret. An encrypted channel has other keys than a plain one, so that
@@ -50,11 +44,16 @@ func (cfg *ChannelConfig) UsesTLS() bool { return cfg.Secret.Encrypts || cfg.TLS
 
 var errNoLongSecret = refusal(WrongKey, "SERRY_SECRET_FILE has no secret that is long enough for SERRY_ENCRYPT=on")
 
-// withEachKey calls dial with the keys that a dialler uses, until one is not refused.
-func (cfg *ChannelConfig) withEachKey(dial func(key []byte) (*Stream, error)) (s *Stream, err error) {
+// withEachKey calls dial with each key, until one is not refused. So it reaches a peer that has missed an edit
+// of a rotation. It warns of that peer, which the rotation's last edit would cut off.
+func (c *Channel) withEachKey(dial func(key []byte) (*Stream, error)) (s *Stream, err error) {
 	err = errNoLongSecret
-	for _, key := range cfg.keyring().used {
+	for i, key := range c.cfg.keyring() {
 		s, err = dial(key)
+		if err == nil && i > 0 {
+			c.e.log.Log(s.ctx, c.e.warn.level(), "a peer refuses the first line of SERRY_SECRET_FILE, and accepts "+
+				"another secret of that file; give it the present file before you delete a line", "peer", s.String())
+		}
 		if !refusedFor(err, WrongKey) {
 			break
 		}

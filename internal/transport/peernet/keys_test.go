@@ -35,7 +35,7 @@ func withSecret(t *testing.T, s keyfile.Secret) *Channel {
 	return channel(t, listen(t, Config{}), ChannelConfig{Secret: s})
 }
 
-func TestTheFirstSecretIsUsedAndAllAreAccepted(t *testing.T) {
+func TestOneCommonSecretSuffices(t *testing.T) {
 	for _, encrypts := range []bool{false, true} {
 		stages := []string{"o", "on", "no", "n"}
 		for _, from := range stages {
@@ -44,7 +44,7 @@ func TestTheFirstSecretIsUsedAndAllAreAccepted(t *testing.T) {
 				_, overTCP := a.Connect(short(t), b.addr.TCP[0])
 				_, overUnix := a.Peer(b.Address()).Call(short(t), methodEcho, nil)
 				for _, err := range []error{overTCP, overUnix} {
-					if strings.Contains(to, from[:1]) {
+					if strings.ContainsAny(to, from) {
 						require.NoError(t, err, "%s to %s", from, to)
 					} else {
 						require.ErrorIs(t, err, ErrSecret, "%s to %s", from, to)
@@ -79,7 +79,7 @@ func TestAnEncryptingAndAPlainChannelRefuseEachOther(t *testing.T) {
 // A client that accepts any server, and has the key of the inner handshake, still needs the key of TLS.
 func TestTheAcceptorChecksTheDiallersTLSKey(t *testing.T) {
 	server := withSecret(t, secretOf(t, "s", true))
-	key := server.cfg.keyring().used[0]
+	key := server.cfg.keyring()[0]
 	other, err := derivedTLS(testID, []byte("other"))
 	require.NoError(t, err)
 	other.ServerName, other.VerifyConnection = serverNameOf(key), nil
@@ -138,6 +138,16 @@ func TestWarnIfOpen(t *testing.T) {
 		var log strings.Builder
 		listen(t, Config{Listen: []string{c.listen}}).WarnIfOpen(&c.cfg, slog.New(slog.NewTextHandler(&log, nil)), "it", "read")
 		require.Equal(t, c.warns, strings.Contains(log.String(), "without a secret"), c)
+	}
+}
+
+func TestAPeerThatLacksTheFirstSecretIsLogged(t *testing.T) {
+	for lines, warns := range map[string]bool{"o": true, "on": false} {
+		var log strings.Builder
+		e := listen(t, Config{Log: slog.New(slog.NewTextHandler(&log, nil))})
+		a, b := channel(t, e, ChannelConfig{Secret: secretOf(t, "no", false)}), withSecret(t, secretOf(t, lines, false))
+		connect(t, a, b.addr.TCP[0])
+		require.Equal(t, warns, strings.Contains(log.String(), "refuses the first line"))
 	}
 }
 

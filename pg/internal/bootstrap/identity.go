@@ -67,7 +67,7 @@ func (id *Identity) Keys() (keys [][]byte) {
 	if !id.secret.IsSet() {
 		return [][]byte{id.seed[:]}
 	}
-	for _, secret := range id.secret.Get().Accepted {
+	for _, secret := range id.secret.Get() {
 		h := hmac.New(sha256.New, []byte(secret))
 		fmt.Fprintf(h, "serry link key %x %x %d %d %q %q", id.World, id.seed, id.Size, id.Capacity, id.name, id.Terms.Witness)
 		keys = append(keys, h.Sum(nil)[:len(id.seed)])
