@@ -65,11 +65,7 @@ func (x *mooncakeStore) control(ctx context.Context, r *mooncakeRequest) (any, e
 	case "unregister":
 		return nil, x.unregister(r.Address)
 	case "drain_memory":
-		for _, s := range x.Segments() {
-			if !s.Disk() {
-				x.drain(ctx, s, time.Duration(r.Seconds)*time.Second)
-			}
-		}
+		x.drain(ctx, x.DrainMemory, time.Duration(r.Seconds)*time.Second)
 		return nil, nil
 	case "unmount":
 		return nil, x.unmount(ctx, r.Segment, time.Duration(r.Seconds)*time.Second)
@@ -113,16 +109,16 @@ func (x *mooncakeStore) unmount(ctx context.Context, id string, grace time.Durat
 		return fmt.Errorf("%w: this store has no segment %q", store.ErrNoSegment, id)
 	}
 	if grace > 0 {
-		x.drain(ctx, segments[i], grace)
+		x.drain(ctx, segments[i].Drain, grace)
 	}
 	return segments[i].Unmount()
 }
 
-// drain spends up to the grace period on moving a segment's objects elsewhere.
-func (x *mooncakeStore) drain(ctx context.Context, s *store.Segment, grace time.Duration) {
+// drain spends up to the grace period on moving objects elsewhere.
+func (x *mooncakeStore) drain(ctx context.Context, move func(context.Context) error, grace time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, grace)
 	defer cancel()
-	if err := s.Drain(ctx); err != nil {
-		x.log.Warn("mooncake.store: some objects were not moved out of a segment that leaves", "segment", s.ID(), "err", err)
+	if err := move(ctx); err != nil {
+		x.log.Warn("mooncake.store: some objects were not moved out of a segment that leaves", "err", err)
 	}
 }

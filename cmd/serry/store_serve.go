@@ -179,9 +179,6 @@ func (v *serveFlags) announce(out io.Writer, client *store.Client, metricsURL st
 	}
 }
 
-// masterWait is how long an owner that can save its memory to a disk waits for a master that may be restarting.
-const masterWait = 3 * time.Second
-
 // drain moves the objects out of the client's memory, until the grace time ends or a second signal comes.
 func (v *serveFlags) drain(client *store.Client, s *signals, line *progress.Line) {
 	if v.grace == 0 || v.Memory == 0 && v.memoryFile == "" {
@@ -191,16 +188,7 @@ func (v *serveFlags) drain(client *store.Client, s *signals, line *progress.Line
 	ctx, cancel := context.WithTimeout(context.Background(), v.grace)
 	defer cancel()
 	done, begun := make(chan error, 1), time.Now()
-	go func() {
-		var err error
-		for _, segment := range client.Segments() {
-			if !segment.Disk() {
-				err = errors.Join(err, segment.Drain(ctx))
-			}
-		}
-		done <- err
-	}()
-	masterSeen := begun
+	go func() { done <- client.DrainMemory(ctx) }()
 	for again := s.again; ; {
 		select {
 		case <-again:
@@ -208,18 +196,11 @@ func (v *serveFlags) drain(client *store.Client, s *signals, line *progress.Line
 			again = nil
 		case <-time.After(time.Second):
 			line.Say("moving objects: %v of %v", time.Since(begun).Round(time.Second), v.grace)
-			if client.Connected() {
-				masterSeen = time.Now()
-			} else if slices.ContainsFunc(client.Segments(), (*store.Segment).Disk) && time.Since(masterSeen) > masterWait {
-				line.Clear()
-				line.Keep("serry: the master does not answer, so the objects in memory go to this owner's disks")
-				cancel()
-				<-done
-				return
-			}
 		case err := <-done:
 			line.Clear()
-			if err != nil {
+			if errors.Is(err, store.ErrUnavailable) && slices.ContainsFunc(client.Segments(), (*store.Segment).Disk) {
+				line.Keep("serry: the master does not answer, so the objects in memory go to this owner's disks")
+			} else if err != nil {
 				line.Keep("serry: leaving before all objects were moved; those without another copy are lost: %v", err)
 			}
 			return

@@ -163,6 +163,15 @@ def test_rest_objects(pool):
     assert service.process.wait(engines.PATIENCE) == 0
 
 
+def test_the_rest_service_moves_its_objects_when_it_stops(pool):
+    service = start_rest(pool.start_master())
+    assert caller(service)("PUT", "put", {"key": "key", "value": "value"}) == SUCCESS
+    pool.owner()
+    service.process.send_signal(signal.SIGTERM)
+    assert service.process.wait(engines.PATIENCE) == 0
+    assert pool.store().get("key") == b"value"
+
+
 def test_rest_mounts(pool):
     call = caller(start_rest(pool.start_master(), "-D", "global_segment_size=0", SERRY_ADMIN_TOKEN="secret"))
     store, shared = pool.store(), Path("/dev/shm", f"serry-test-{uuid.uuid4()}")

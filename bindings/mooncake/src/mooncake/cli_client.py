@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 from ._gflags import LOG_FLAGS, LOG_REASON, LOG_SWITCHES, FlagError, expand
-from ._store import web
+from ._store import stopping, web
 from .mooncake_config import MooncakeConfig, parse_bool, parse_port, parse_size
 from .store import MooncakeDistributedStore
 
@@ -22,7 +22,6 @@ _SWITCHES = {
     "enable_http_server": "serve /health and /metrics on --http_port",
     "json": "print the name and the port as one line of JSON",
 }
-_GRACE_SECONDS = 25
 # The flags that are ignored with a warning, and why.
 _IGNORED = {
     "metadata_server": "clients learn each other's addresses from the master",
@@ -51,7 +50,7 @@ def _parse(argv: list[str]) -> argparse.Namespace:
         prog="mooncake_client",
         allow_abbrev=False,
         description="Contribute memory to a KV store until Ctrl-C or SIGTERM, after which its objects are moved to other clients "
-        f"for up to {_GRACE_SECONDS} s, or until a second signal. Dummy clients (setup_dummy) of this host find the pool "
+        f"for up to {stopping.GRACE_SECONDS} s, or until a second signal. Dummy clients (setup_dummy) of this host find the pool "
         "through --port. Mooncake's other flags, such as --metadata_server and --threads, are ignored with a warning.",
         epilog="Exit codes: 0 after Ctrl-C or SIGTERM, 1 for a failure, 2 for a wrong command line.",
     )
@@ -108,14 +107,12 @@ def main() -> None:
         except OSError as err:
             sys.exit(f"mooncake_client: cannot listen on port {args.port}: {err.strerror}; choose another --port")
         with contextlib.closing(server), contextlib.suppress(KeyboardInterrupt):
-            for number in signal.SIGINT, signal.SIGTERM:
+            for number in stopping.SIGNALS:
                 signal.signal(number, signal.default_int_handler)
             text = f"contributing {args.global_segment_size} bytes as {state['name']}; dummy clients connect to 127.0.0.1:{server.port}"
             print(json.dumps({"segment": state["name"], "port": server.port}) if args.json else text, flush=True)
             web.sleep_until_interrupted()
-        for number in signal.SIGINT, signal.SIGTERM:
-            signal.signal(number, signal.SIG_DFL)
-        store._client.control("drain_memory", seconds=_GRACE_SECONDS)
+        stopping.drain(store._client)
         if store._close():
             sys.exit("mooncake_client: hard pins were lost; the reason is above")
 

@@ -7,14 +7,13 @@ import asyncio
 import contextlib
 import dataclasses
 import json
-import signal
 import sys
 import time
 from typing import Any
 
 from _serry_plugin import variables
 
-from ._store import codes, web
+from ._store import codes, stopping, web
 from ._store.rest import Routes
 from .mooncake_config import MooncakeConfig, parse_port
 from .store import MooncakeDistributedStore
@@ -61,10 +60,13 @@ class MooncakeStoreService:
             codes.log.warning(text, host, self.port)
         return True
 
-    async def stop(self) -> None:
+    async def _stop_http_service(self) -> None:
         server, self._server = self._server, None
         if server:
             await asyncio.to_thread(server.close)
+
+    async def stop(self) -> None:
+        await self._stop_http_service()
         self._lost_pins = await asyncio.to_thread(self.store._close) != 0
 
 
@@ -72,7 +74,8 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="mc_store_rest_server",
         description="Join a KV store, and serve /api/put, /api/get/KEY and Mooncake's other routes. Calls other than GET need "
-        "SERRY_ADMIN_TOKEN if it is set, and without it are allowed only on a loopback address.",
+        "SERRY_ADMIN_TOKEN if it is set, and without it are allowed only on a loopback address. After Ctrl-C or "
+        f"SIGTERM, its objects are moved to other clients for up to {stopping.GRACE_SECONDS} s, or until a second signal.",
         epilog="Exit codes: 0 after Ctrl-C or SIGTERM, 1 for a failure, 2 for a wrong command line or configuration.",
     )
     parser.add_argument("--config", help="JSON file (default: MOONCAKE_CONFIG_PATH, or MOONCAKE_MASTER and the other variables)")
@@ -94,7 +97,7 @@ async def main() -> None:
     except (OSError, ValueError) as err:
         parser.exit(2, f"{parser.prog}: {err}\n")
     stopped = asyncio.Event()
-    for number in signal.SIGINT, signal.SIGTERM:
+    for number in stopping.SIGNALS:
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
     try:
         if await service.start_store_service(args.max_wait_time, stopped) and await service.start_http_service(port, args.host):
@@ -102,6 +105,8 @@ async def main() -> None:
             url = f"http://[{host}]:{service.port}" if ":" in host else f"http://{host}:{service.port}"
             print(json.dumps({"url": url}) if args.json else f"serving the store at {url}/api/", flush=True)
             await stopped.wait()
+            await service._stop_http_service()
+            stopping.drain(service.store._client)
     finally:
         await service.stop()
     if service._lost_pins:
