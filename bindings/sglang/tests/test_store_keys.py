@@ -95,6 +95,24 @@ def test_a_save_names_its_prefix_to_any_client(call):
     assert named == [["a_k", "b_k"]]
 
 
+def test_a_whole_prefix_is_named_at_most_once_a_minute(monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: 0)
+    monkeypatch.setattr(prompts, "time", clock)
+    touches = prompts._Touches()
+
+    def named(second, prefix, new):
+        clock.monotonic = lambda: second
+        return "".join(touches.pages_to_name(list(prefix), list(new)))
+
+    assert named(30, "abc", "de") == "abcde"
+    assert named(31, "abcde", "fg") == "efg"
+    assert named(61, "abcdef", "x") == "fx"  # a branch within an earlier save
+    assert named(62, "ABC", "D") == "ABCD"  # another conversation
+    assert named(89, "abcdefx", "y") == "xy"
+    assert named(90, "abcdefxy", "z") == "abcdefxyz"
+    assert named(200, "", "n") == "n" and list(touches._times) == ["n"]
+
+
 def test_a_save_goes_on_if_its_prefix_cannot_be_named(caplog):
     with caplog.at_level(logging.WARNING):
         assert save(None) == "saved"

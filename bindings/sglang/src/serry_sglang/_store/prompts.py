@@ -1,6 +1,7 @@
-"""Names the whole prefix to the store before each save. SGLang names only what it lacks or saves.
+"""Names the parent of each save to the store, and at times the whole prefix. SGLang names only what it lacks or saves.
 
-The store then places the new blocks with their parent, and counts the prefix as used.
+The store places the new blocks with their parent, and counts the named ones as used. A whole prefix can have
+100,000 pages, so it is named at most once a minute.
 """
 
 from __future__ import annotations
@@ -8,11 +9,40 @@ from __future__ import annotations
 import copy
 import functools
 import logging
+import time
 from typing import Any
 
 from _serry_plugin import prompts
 
 logger = logging.getLogger("serry_sglang")
+
+_TOUCH_SECONDS = 60
+
+
+class _Touches:
+    """Remembers for recent pages when their whole prefix was last named. Only the backup thread uses it.
+
+    It keeps every page, and not only the last of a save, because a chat's next turn may branch off anywhere.
+    """
+
+    def __init__(self) -> None:
+        self._times: dict[str, float] = {}
+        self._purged = time.monotonic()
+
+    def pages_to_name(self, prefix: list[str], new: list[str]) -> list[str]:
+        """Returns the new pages after their parent, or after the whole prefix if that is due."""
+        now = time.monotonic()
+        expired = now - _TOUCH_SECONDS
+        if self._purged <= expired:
+            self._times = {page: touched for page, touched in self._times.items() if touched > expired}
+            self._purged = now
+        touched = self._times.get(prefix[-1], expired) if prefix else expired
+        if touched > expired:
+            self._times.update(dict.fromkeys(new, touched))
+            return [prefix[-1], *new]
+        pages = [*prefix, *new]
+        self._times.update(dict.fromkeys(pages, now))
+        return pages
 
 
 def _name_prompt(backend: Any, hashes: list[str]) -> None:
@@ -43,13 +73,14 @@ def patch_attachment(module: Any) -> None:
 
 def patch_controller(module: Any) -> None:
     original, advice = module.HybridCacheController._page_backup, prompts.Advice(logger)
+    touches = _Touches()
 
     @functools.wraps(original)
     def page_backup(self: Any, operation: Any) -> Any:
         with advice:
             saves = not self.backup_skip and not self.storage_stop_event.is_set()
             if saves and self.storage_backend_type == "mooncake" and operation.prefix_keys is not None:
-                _name_prompt(self.storage_backend, [*operation.prefix_keys, *operation.hash_value])
+                _name_prompt(self.storage_backend, touches.pages_to_name(operation.prefix_keys, operation.hash_value))
         return original(self, operation)
 
     module.HybridCacheController._page_backup = page_backup
