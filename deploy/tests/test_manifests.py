@@ -182,10 +182,17 @@ def test_a_store_has_drained_before_the_next_one_stops():
         assert grace < store["template"]["spec"]["terminationGracePeriodSeconds"]
 
 
-def test_a_large_store_has_room_for_its_page_tables():
-    found = render({"store": {"memoryGiB": 1024}})
-    (store,) = (o["spec"] for o in found if o["kind"] == "Deployment" and o["metadata"]["name"].endswith("store"))
-    assert container(store["template"])["resources"]["limits"]["memory"] == "1029Gi"
+def test_a_stores_memory_limit_follows_its_sizes():
+    def limit(**values):
+        store = next(o for o in render({"store": values}) if o["metadata"]["name"].endswith("store") and "spec" in o)
+        return container(store["spec"]["template"])["resources"]["limits"]["memory"]
+
+    # The terms are the values, the process, the page tables, the records, and the disk's checksums.
+    assert limit(memoryGiB=256) == f"{262144 + 1024 + 512 + 1066}Mi"
+    assert limit(memoryGiB=1024) == f"{1048576 + 1024 + 2048 + 4266}Mi"
+    assert limit(memoryGiB=256, bytesPerToken=12288) == f"{262144 + 1024 + 512 + 4266}Mi"
+    assert limit(memoryGiB=256, diskGiB=2000) == f"{262144 + 1024 + 512 + 11483 + 125}Mi"
+    assert limit(resources={"limits": {"memory": "20Gi"}}) == "20Gi"
 
 
 def test_a_store_keeps_its_disk():
@@ -199,7 +206,7 @@ def test_a_store_keeps_its_disk():
 def test_operators_settings_reach_the_pods():
     store = pods("everything")["store"]
     assert store["spec"]["priorityClassName"] == "cache"
-    assert container(store)["resources"] == {"requests": {"cpu": 2}, "limits": {"memory": "17Gi", "rdma/hca_shared_devices_a": 1}}
+    assert container(store)["resources"] == {"requests": {"cpu": 2}, "limits": {"memory": "17506Mi", "rdma/hca_shared_devices_a": 1}}
     users = {role: container(pod)["securityContext"]["runAsUser"] for role, pod in pods("secure").items()}
     assert users == {"prefill": 1000, "decode": 1000, "proxy": 65532, "master": 65532, "store": 65532}
 

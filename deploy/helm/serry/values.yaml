@@ -174,9 +174,10 @@ store:
   # Decoders save their blocks too, and load them for a stream that has moved, which otherwise is computed again.
   decodeCache: false
   replicas: 2
-  # What each replica contributes. Its pod requests 1 GiB more, and another for the page tables of each 256 GiB.
+  # What each replica contributes. Its pod requests 1 GiB more, and room for page tables and the objects' records.
   memoryGiB: 16
   # The model's KV bytes per token, from which the proxy learns how many tokens the store holds.
+  # The pod's memory limit takes the number of objects from it.
   bytesPerToken: 49152
   # The SSD tier: a claim of this size for each replica, or 0 for none. With one, the store is a StatefulSet.
   diskGiB: 0

@@ -86,7 +86,7 @@ func (v *Volume) applyBatch(b *batch, erased []*record) {
 		case b.err != nil:
 			v.unerased = append(v.unerased, r)
 		default:
-			v.records[r.piece.PieceID] = r
+			v.records.add(r)
 		}
 	}
 }

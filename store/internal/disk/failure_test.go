@@ -73,7 +73,7 @@ func TestCrashAtEveryPoint(t *testing.T) {
 			require.NoError(t, err)
 			w.check(t, after)
 			if v != nil && seed < 4 && after.ID() != v.identity.id {
-				require.Empty(t, after.records, "old pieces under a new ID")
+				require.Zero(t, after.records.Len(), "old pieces under a new ID")
 			}
 			if v != nil && seed >= 4 && w.random.IntN(25) == 0 {
 				return syscall.EIO
@@ -128,7 +128,8 @@ func TestDamagedSector(t *testing.T) {
 				for p := range v.Pieces() {
 					require.Contains(t, stored, p.Version)
 				}
-				for _, r := range before.records {
+				for p := range before.Pieces() {
+					r := before.record(p.PieceID)
 					got, err := read(v, r.piece.PieceID, 0, r.piece.Bytes())
 					switch {
 					case err == nil:
@@ -145,7 +146,7 @@ func TestDamagedSector(t *testing.T) {
 				// The master deletes them all, also those that the volume has lost. Then the sector becomes readable again.
 				require.NoError(t, v.Delete(ids(stored...)))
 				dir.files[name].unreadable = nil
-				require.Empty(t, mustOpen(t, dir, 1<<20).records)
+				require.Empty(t, slices.Collect(mustOpen(t, dir, 1<<20).Pieces()))
 			}
 		}
 	}
@@ -171,7 +172,7 @@ func TestIdentityIsRepairedOrReplaced(t *testing.T) {
 	clear(dir.files[volumeName].content)
 	v := mustOpen(t, dir, 1<<20)
 	require.NotEqual(t, before.ID(), v.ID())
-	require.Empty(t, v.records)
+	require.Zero(t, v.records.Len())
 }
 
 func TestNewerFormatIsRefusedUntouched(t *testing.T) {
@@ -237,7 +238,7 @@ func TestFootprintsFitWhateverTheFragmentation(t *testing.T) {
 		size -= 100
 	}
 	p := put(t, v, 9999, int(size), 100)
-	require.Greater(t, len(v.records[p.PieceID].extents), 100)
+	require.Greater(t, len(v.record(p.PieceID).extents), 100)
 	require.LessOrEqual(t, uint64(len(dir.files[dataName].content)), capacity)
 	require.Len(t, versions(t, mustOpen(t, dir, int64(capacity))), pieces/2+1)
 }

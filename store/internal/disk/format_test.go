@@ -54,7 +54,7 @@ func TestFixture(t *testing.T) {
 	v := mustOpen(t, osDirectory(dir), 0)
 	require.Equal(t, fixturePool, v.Pool())
 	require.ElementsMatch(t, pieces, slices.Collect(v.Pieces()))
-	require.Len(t, v.records[pieces[1].PieceID].extents, 2)
+	require.Len(t, v.record(pieces[1].PieceID).extents, 2)
 	for i, p := range pieces {
 		got, err := read(v, p.PieceID, 0, p.Bytes())
 		require.NoError(t, err)

@@ -115,8 +115,9 @@ func (x *indexFile) scan(visit func(number uint64, slot []byte)) error {
 	return nil
 }
 
-// load returns the complete records, the slots that are neither free nor part of one, and how many of those are damaged.
-func (x *indexFile) load() (records []*record, rejected []uint64, damaged int, err error) {
+// load calls found for each complete record. It returns the slots that are neither free nor part of one, and how
+// many of those are damaged.
+func (x *indexFile) load(found func(*record)) (rejected []uint64, damaged int, err error) {
 	type partial struct {
 		parts [][]byte
 		slots []uint64
@@ -127,7 +128,7 @@ func (x *indexFile) load() (records []*record, rejected []uint64, damaged int, e
 			rejected, damaged = append(rejected, slots...), damaged+len(slots)
 		} else {
 			r.serial, r.slots = serial, slots
-			records = append(records, r)
+			found(r)
 		}
 	}
 	err = x.scan(func(number uint64, slot []byte) {
@@ -164,5 +165,5 @@ func (x *indexFile) load() (records []*record, rejected []uint64, damaged int, e
 		rejected = append(rejected, p.slots...)
 	}
 	slices.Reverse(x.free)
-	return records, rejected, damaged, err
+	return rejected, damaged, err
 }

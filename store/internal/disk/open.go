@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"runtime"
 	"slices"
 
 	"github.com/serry-project/serry/store/internal/protocol"
@@ -24,8 +25,9 @@ func open(dir directory, capacity int64, log *slog.Logger) (_ *Volume, err error
 	if capacity < 0 {
 		return nil, fmt.Errorf("%w: a capacity of %d bytes", protocol.ErrInvalid, capacity)
 	}
-	v := &Volume{records: map[protocol.PieceID]*record{}, writing: map[protocol.PieceID]bool{}}
+	v := &Volume{records: &recordTable{}, writing: map[protocol.PieceID]bool{}}
 	v.changed.L = &v.mu
+	runtime.AddCleanup(v, (*recordTable).Clear, v.records) // a closed volume still describes its pieces
 	defer func() {
 		if err != nil {
 			_ = v.Close()
@@ -77,27 +79,15 @@ func open(dir directory, capacity int64, log *slog.Logger) (_ *Volume, err error
 // load reads the index, erases what is not a whole piece, and works out the free pages.
 func (v *Volume) load(log *slog.Logger) error {
 	v.index.volume = v.identity.id
-	records, rejected, damaged, err := v.index.load()
+	rejected, damaged, err := v.loadRecords()
 	if err != nil {
 		return err
 	}
-	size, err := v.data.file.Size()
-	if err != nil {
-		return err
-	}
-	// A crash can leave two records of a piece that was deleted and put again. The later one counts.
-	slices.SortFunc(records, func(a, b *record) int { return cmp.Compare(b.serial, a.serial) })
-	used := make([]extent, 0, len(records))
-	for _, r := range records {
-		if slices.ContainsFunc(r.extents, func(e extent) bool { return e.end() > uint64(size)/pageBytes }) {
-			rejected, damaged = append(rejected, r.slots...), damaged+len(r.slots)
-		} else if v.records[r.piece.PieceID] != nil {
-			rejected = append(rejected, r.slots...)
-		} else {
-			v.records[r.piece.PieceID] = r
-			v.used += r.footprint()
-			used = append(used, r.extents...)
-		}
+	used := make([]extent, 0, v.records.Len())
+	for id := range v.records.All() {
+		r := v.records.find(id)
+		v.used += r.footprint()
+		used = append(used, r.extents...)
 	}
 	slices.SortFunc(used, func(a, b extent) int { return cmp.Compare(a.first, b.first) })
 	free, end, shared := newSpace(), uint64(0), false
@@ -116,7 +106,7 @@ func (v *Volume) load(log *slog.Logger) error {
 		return v.reset()
 	}
 	if damaged > 0 {
-		log.Warn("the disk is damaged; the pieces of some index entries are lost", "entries", damaged, "kept", len(v.records))
+		log.Warn("the disk is damaged; the pieces of some index entries are lost", "entries", damaged, "kept", v.records.Len())
 	}
 	// The sync also covers what a killed process wrote and did not sync, before its free pages are reused.
 	if err := errors.Join(v.index.erase(rejected), v.index.file.Sync()); err != nil {
@@ -124,4 +114,29 @@ func (v *Volume) load(log *slog.Logger) error {
 	}
 	v.index.free = append(v.index.free, rejected...)
 	return v.data.cutTo(end, free)
+}
+
+// loadRecords fills v.records from the index. It returns the slots to erase, and how many of those are damaged.
+func (v *Volume) loadRecords() (rejected []uint64, damaged int, err error) {
+	size, err := v.data.file.Size()
+	if err != nil {
+		return nil, 0, err
+	}
+	isCutOff := func(e extent) bool { return e.end() > uint64(size)/pageBytes }
+	partial, unreadable, err := v.index.load(func(r *record) {
+		// A crash can leave two records of a piece that was deleted and put again. The later one counts.
+		other := v.records.find(r.piece.PieceID)
+		switch {
+		case slices.ContainsFunc(r.extents, isCutOff):
+			rejected, damaged = append(rejected, r.slots...), damaged+len(r.slots)
+		case other == nil:
+			v.records.add(r)
+		case other.serial > r.serial:
+			rejected = append(rejected, r.slots...)
+		default:
+			rejected = append(rejected, other.slots...)
+			v.records.add(r)
+		}
+	})
+	return append(partial, rejected...), damaged + unreadable, err
 }

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"iter"
-	"maps"
 	"os"
 	"slices"
 	"sync"
@@ -36,7 +35,7 @@ type Volume struct {
 	mu         sync.Mutex
 	changed    sync.Cond
 	identity   identity
-	records    map[protocol.PieceID]*record
+	records    *recordTable
 	writing    map[protocol.PieceID]bool
 	used       uint64    // the sum of the footprints in records, writing and unerased
 	unerased   []*record // records that were deleted, but may still be in the index file
@@ -110,7 +109,8 @@ func (v *Volume) reset() error {
 		return err
 	}
 	v.mu.Lock()
-	v.records, v.used, v.unerased = map[protocol.PieceID]*record{}, 0, nil
+	v.records.Clear()
+	v.used, v.unerased = 0, nil
 	v.mu.Unlock()
 	v.index.slots, v.index.free = 0, nil
 	if err := v.index.file.Sync(); err != nil {
@@ -145,7 +145,10 @@ func (v *Volume) Close() (err error) {
 func (v *Volume) Pieces() iter.Seq[protocol.Piece] {
 	return func(yield func(protocol.Piece) bool) {
 		v.mu.Lock()
-		all := slices.AppendSeq(make([]protocol.PieceID, 0, len(v.records)), maps.Keys(v.records))
+		all := make([]protocol.PieceID, 0, v.records.Len())
+		for id := range v.records.All() {
+			all = append(all, id)
+		}
 		v.mu.Unlock()
 		slices.SortFunc(all, func(a, b protocol.PieceID) int { return cmp.Compare(a.Version, b.Version) })
 		for _, id := range all {
@@ -167,7 +170,14 @@ func (v *Volume) Piece(id protocol.PieceID) (protocol.Piece, bool) {
 func (v *Volume) record(id protocol.PieceID) *record {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	return v.records[id]
+	return v.records.find(id)
+}
+
+// holds reports whether the piece of r has been neither forgotten nor put again.
+func (v *Volume) holds(r *record) bool {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	return v.records.has(r)
 }
 
 // Put stores a piece durably, except for its fields Offset and Replaces. Concurrent calls share their syncs. It returns protocol.ErrCorrupt
@@ -202,7 +212,7 @@ func (v *Volume) Put(p protocol.Piece, data []byte) error {
 	delete(v.writing, p.PieceID)
 	v.changed.Broadcast()
 	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) || errors.Is(err, syscall.EFBIG) {
-		if len(v.records)+len(v.writing)+len(v.unerased) == 0 { // no eviction can make room, so the disk is of no use
+		if v.records.Len()+len(v.writing)+len(v.unerased) == 0 { // no eviction can make room, so the disk is of no use
 			err = fmt.Errorf("%w: %w", ErrIO, err)
 		}
 		return fmt.Errorf("%w: %w", protocol.ErrNoSpace, err)
@@ -222,10 +232,11 @@ func (v *Volume) admit(r *record) (fresh bool, err error) {
 		for v.writing[id] {
 			v.changed.Wait()
 		}
+		held := v.records.find(id)
 		switch {
-		case v.records[id] != nil && !samePiece(&v.records[id].piece, &r.piece):
+		case held != nil && !samePiece(&held.piece, &r.piece):
 			return false, fmt.Errorf("%w: the disk has other bytes under version %d", protocol.ErrInvalid, id.Version)
-		case v.records[id] != nil:
+		case held != nil:
 			return false, nil
 		case v.used+r.footprint() <= v.capacity:
 			v.writing[id] = true
@@ -268,8 +279,8 @@ func (v *Volume) release(r *record) {
 func (v *Volume) Forget(id protocol.PieceID) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if r := v.records[id]; r != nil {
-		delete(v.records, id)
+	if r := v.records.find(id); r != nil {
+		v.records.Delete(id)
 		v.unerased = append(v.unerased, r)
 	}
 }
@@ -324,7 +335,7 @@ func (v *Volume) Read(id protocol.PieceID, offset, n uint64, buf []byte) (start 
 	} else {
 		err = fmt.Errorf("%w: %w", ErrIO, err)
 	}
-	if v.record(id) != r { // Its pages may have been reused during the read.
+	if !v.holds(r) { // Its pages may have been reused during the read.
 		return 0, protocol.ErrNotFound
 	}
 	if errors.Is(err, ErrIO) {

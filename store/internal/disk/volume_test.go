@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"fmt"
 	"log/slog"
-	"maps"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -227,7 +226,7 @@ func BenchmarkOpen(b *testing.B) {
 	for b.Loop() {
 		require.NoError(b, v.Close())
 		v = mustOpen(b, dir, 1<<30)
-		require.Len(b, v.records, pieces)
+		require.Equal(b, pieces, v.records.Len())
 	}
 }
 
@@ -258,7 +257,10 @@ func BenchmarkMegabytes(b *testing.B) {
 	all(b, write)
 	b.Run("write", func(b *testing.B) {
 		for b.Loop() {
-			require.NoError(b, v.Delete(slices.Collect(maps.Keys(v.records))))
+			for p := range v.Pieces() {
+				v.Forget(p.PieceID)
+			}
+			require.NoError(b, v.Flush())
 			all(b, write)
 		}
 	})

@@ -187,7 +187,7 @@ func (a *attachment) run(m *protocol.Message) {
 			a.added, a.tier.settled = true, append(a.tier.settled, versionRange{first: m.Piece.Version})
 		}
 	case m.Op == protocol.Verify:
-		if p, ok := s.find(m.Piece.PieceID); ok && !s.intact(&p) {
+		if p, ok := s.pieces.find(m.Piece.PieceID); ok && !s.intact(&p) {
 			a.damaged(s, p, protocol.ErrCorrupt)
 		}
 	case m.Op == protocol.Fence:

@@ -8,8 +8,8 @@ func (s *Segment) Hang() (resume func()) {
 
 // StallReport makes the report of a memory segment wait until resume is called.
 func (s *Segment) StallReport() (resume func()) {
-	s.piecesMu.Lock()
-	return s.piecesMu.Unlock
+	s.pieces.mu.Lock()
+	return s.pieces.mu.Unlock
 }
 
 // StallMount keeps a segment's tier from offering it to a master until resume is called.

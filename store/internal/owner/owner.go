@@ -78,7 +78,7 @@ func (o *Owner) Start(link *session.Link) {
 // AddMemory adds a segment of at most protocol.MaxSegment bytes.
 func (o *Owner) AddMemory(memory []byte) (*Segment, error) {
 	s := newSegment(protocol.NewID())
-	s.memory, s.pieces = memory, map[protocol.PieceID][]byte{}
+	s.memory = memory
 	if err := s.register(o.cfg.Engine); err != nil {
 		return nil, fmt.Errorf("%w: %w", protocol.ErrInvalid, err)
 	}

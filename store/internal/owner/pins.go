@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/store/info"
 	"github.com/serry-project/serry/store/internal/protocol"
 )
@@ -67,14 +66,11 @@ func (o *Owner) collectUnsavedPins(s *Segment, names map[objectName]bool) {
 		return
 	}
 	disks := o.workingDisks()
-	s.piecesMu.Lock()
-	defer s.piecesMu.Unlock()
-	for id, encoded := range s.pieces {
-		p := protocol.DecodePiece(&codec.Decoder{Rest: encoded})
-		if p.Pin == info.HardPin && !anyHas(disks, id) {
+	s.pieces.visit(func(p protocol.Piece) {
+		if p.Pin == info.HardPin && !anyHas(disks, p.PieceID) {
 			names[objectName{string(p.Tenant), string(p.Key)}] = true
 		}
-	}
+	})
 }
 
 // workingDisks returns the disks that have not been withdrawn. It waits for none that hangs.

@@ -52,10 +52,24 @@ func (x settledVersions) contains(version uint64) bool {
 }
 
 // unsaved is a piece that is in memory and on none of the owner's disks.
+// It is small, because an owner may list millions of them.
 type unsaved struct {
-	protocol.Piece
+	protocol.PieceID
+	size uint32
+	pin  info.Pin
+	*saveRoute
+}
+
+// saveRoute is a memory segment, and the disks to which it may be saved.
+type saveRoute struct {
 	from *Segment
-	to   []*Segment // the disks to which it may be saved
+	to   []*Segment
+}
+
+// victim is an unpinned piece on a disk.
+type victim struct {
+	protocol.PieceID
+	footprint uint64
 }
 
 // saver writes pieces to the disks of their owner.
@@ -63,7 +77,7 @@ type saver struct {
 	mayEvict bool
 
 	mu      sync.Mutex
-	victims map[*Segment][]protocol.Piece // what each disk may evict, oldest first
+	victims map[*Segment][]victim // what each disk may evict, oldest first
 }
 
 // Save ends the connections to the master for good, and writes the pieces that are only in memory to the disks: hard pins first, then the
@@ -77,7 +91,7 @@ func (o *Owner) Save(ctx context.Context) error {
 		return fmt.Errorf("the connection to the master has not ended: %w", ctx.Err())
 	}
 	disks = slices.DeleteFunc(disks, func(s *Segment) bool { return !s.tier.stopped(ctx) || s.released })
-	x := saver{mayEvict: o.memory.mayEvict, victims: map[*Segment][]protocol.Piece{}}
+	x := saver{mayEvict: o.memory.mayEvict, victims: map[*Segment][]victim{}}
 	pieces, left := o.unsavedPieces(disks)
 	if len(pieces)+left == 0 {
 		return nil
@@ -101,17 +115,19 @@ func (o *Owner) unsavedPieces(disks []*Segment) (pieces []unsaved, left int) {
 	defer o.memory.mu.Unlock()
 	for _, s := range o.memory.segments {
 		to := slices.DeleteFunc(slices.Clone(disks), func(d *Segment) bool { return !s.maySaveTo(d) })
+		route := &saveRoute{s, to}
+		pieces = slices.Grow(pieces, s.pieces.len())
 		for p := range s.all() {
 			switch {
 			case anyHas(disks, p.PieceID):
 			case p.Replaces && !p.AlwaysSaved() && !o.memory.settled.contains(p.Version):
 				left++
 			default:
-				pieces = append(pieces, unsaved{p, s, to})
+				pieces = append(pieces, unsaved{p.PieceID, uint32(p.Bytes()), p.Pin, route})
 			}
 		}
 	}
-	slices.SortFunc(pieces, func(a, b unsaved) int { return cmp.Or(cmp.Compare(b.Pin, a.Pin), cmp.Compare(b.Version, a.Version)) })
+	slices.SortFunc(pieces, func(a, b unsaved) int { return cmp.Or(cmp.Compare(b.pin, a.pin), cmp.Compare(b.Version, a.Version)) })
 	return pieces, left
 }
 
@@ -119,7 +135,7 @@ func (o *Owner) unsavedPieces(disks []*Segment) (pieces []unsaved, left int) {
 func (x *saver) writeAll(ctx context.Context, pieces []unsaved) (int64, error) {
 	largest := uint64(1)
 	for i := range pieces {
-		largest = max(largest, pieces[i].Bytes())
+		largest = max(largest, uint64(pieces[i].size))
 	}
 	var next, saved atomic.Int64
 	workers := min(saveWorkers, saveBytes/largest)
@@ -159,21 +175,25 @@ func (x *saver) write(p *unsaved, turn int, buffer []byte) error {
 	if len(p.to) == 0 {
 		return errNoDisk
 	}
-	data := buffer[:p.Bytes()]
+	var piece protocol.Piece
+	data, held := buffer[:p.size], false
 	err := p.from.use(func() error {
-		copy(data, p.from.bytesOf(&p.Piece))
+		piece, held = p.from.pieces.find(p.PieceID)
+		if held {
+			copy(data, p.from.bytesOf(&piece))
+		}
 		return nil
 	})
-	if err != nil {
+	if err != nil || !held { // a piece that the master has dropped meanwhile needs no saving
 		return err
 	}
 	for _, evict := range []bool{false, true} {
 		for i := range p.to {
 			d := p.to[(turn+i)%len(p.to)]
 			err = d.use(func() error {
-				err := d.volume.Put(p.Piece, data)
-				for evict && errors.Is(err, protocol.ErrNoSpace) && x.evict(d, &p.Piece) {
-					err = d.volume.Put(p.Piece, data)
+				err := d.volume.Put(piece, data)
+				for evict && errors.Is(err, protocol.ErrNoSpace) && x.evict(d, &piece) {
+					err = d.volume.Put(piece, data)
 				}
 				return err
 			})
@@ -190,16 +210,19 @@ func (x *saver) write(p *unsaved, turn int, buffer []byte) error {
 func (x *saver) evict(d *Segment, p *protocol.Piece) bool {
 	x.mu.Lock()
 	defer x.mu.Unlock()
+	footprint := func(p *protocol.Piece) uint64 { return disk.Footprint(len(p.Tenant)+len(p.Key), p.Bytes()) }
 	victims, listed := x.victims[d]
 	if !listed && x.mayEvict {
-		victims = slices.DeleteFunc(slices.Collect(d.all()), func(p protocol.Piece) bool { return p.Pin != info.NoPin })
-		slices.SortFunc(victims, func(a, b protocol.Piece) int { return cmp.Compare(a.Version, b.Version) })
+		for held := range d.all() { // in the order of their versions
+			if held.Pin == info.NoPin {
+				victims = append(victims, victim{held.PieceID, footprint(&held)})
+			}
+		}
 	}
-	footprint := func(p *protocol.Piece) uint64 { return disk.Footprint(len(p.Tenant)+len(p.Key), p.Bytes()) }
 	var freed uint64
 	for ; freed < footprint(p) && len(victims) > 0 && (victims[0].Version < p.Version || p.Pin != info.NoPin); victims = victims[1:] {
 		d.drop(victims[0].PieceID)
-		freed += footprint(&victims[0])
+		freed += victims[0].footprint
 	}
 	x.victims[d] = victims
 	return freed > 0

@@ -1,11 +1,8 @@
 package owner
 
 import (
-	"bytes"
-	"cmp"
 	"iter"
 	"runtime/debug"
-	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -40,8 +37,7 @@ type Segment struct {
 	published bool        // the key has been sent to a master
 	pinned    atomic.Bool // it has been given a hard-pinned piece
 
-	piecesMu sync.Mutex                  // guards pieces, because fetches add to it without the tier's lock
-	pieces   map[protocol.PieceID][]byte // the encoded protocol.Piece of each piece in memory
+	pieces pieceTable
 
 	volume   *disk.Volume
 	dir      string
@@ -102,7 +98,8 @@ func (s *Segment) release(engine *transfer.Engine) error {
 	}
 	s.access.Lock()
 	defer s.access.Unlock()
-	s.released, s.pieces = true, nil
+	s.released = true
+	s.pieces.clear()
 	if s.volume != nil {
 		return s.volume.Close()
 	}
@@ -129,7 +126,7 @@ func (s *Segment) reset() error {
 		}
 		id = s.volume.ID()
 	}
-	clear(s.pieces)
+	s.pieces.clear()
 	s.pool, s.revision = protocol.ID{}, 0
 	s.joinedAt, s.inPoolUntil, s.acceptedOn = 0, 0, nil
 	s.id.Store(&id)
@@ -160,9 +157,7 @@ func (s *Segment) add(p *protocol.Piece, scratch *codec.Encoder) {
 		s.notePin()
 	}
 	s.prefault(p.Offset + p.Bytes())
-	s.piecesMu.Lock()
-	defer s.piecesMu.Unlock()
-	s.pieces[p.PieceID] = bytes.Clone(*scratch)
+	s.pieces.set(p.PieceID, *scratch)
 }
 
 func (s *Segment) drop(id protocol.PieceID) {
@@ -170,17 +165,7 @@ func (s *Segment) drop(id protocol.PieceID) {
 		s.volume.Forget(id)
 		return
 	}
-	s.piecesMu.Lock()
-	defer s.piecesMu.Unlock()
-	delete(s.pieces, id)
-}
-
-// find returns the description of a piece in a memory segment.
-func (s *Segment) find(id protocol.PieceID) (protocol.Piece, bool) {
-	s.piecesMu.Lock()
-	defer s.piecesMu.Unlock()
-	b, ok := s.pieces[id]
-	return protocol.DecodePiece(&codec.Decoder{Rest: b}), ok
+	s.pieces.remove(id)
 }
 
 // all yields the segment's pieces. Those in memory are sorted by offset, because the master claims their space several times faster in that
@@ -189,24 +174,7 @@ func (s *Segment) all() iter.Seq[protocol.Piece] {
 	if s.volume != nil {
 		return s.volume.Pieces()
 	}
-	return func(yield func(protocol.Piece) bool) {
-		type entry struct {
-			offset  uint64
-			encoded []byte
-		}
-		s.piecesMu.Lock()
-		entries := make([]entry, 0, len(s.pieces))
-		for _, b := range s.pieces {
-			entries = append(entries, entry{protocol.DecodePiece(&codec.Decoder{Rest: b}).Offset, b})
-		}
-		s.piecesMu.Unlock()
-		slices.SortFunc(entries, func(a, b entry) int { return cmp.Compare(a.offset, b.offset) })
-		for _, e := range entries {
-			if !yield(protocol.DecodePiece(&codec.Decoder{Rest: e.encoded})) {
-				return
-			}
-		}
-	}
+	return s.pieces.byOffset()
 }
 
 func (s *Segment) empty() bool {

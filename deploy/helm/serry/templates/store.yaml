@@ -3,9 +3,15 @@
 {{- $master := printf "%s-master:50051" (include "serry.name" .) }}
 {{- $values := .Values.store }}
 {{- $grace := include "serry.storeGrace" . }}
-{{- /* Without huge pages, page tables take 2 MiB for each GiB. */}}
-{{- $memory := add $values.memoryGiB 1 (div $values.memoryGiB 256) }}
-{{- $resources := merge (deepCopy ($values.resources | default dict)) (dict "limits" (dict "memory" (printf "%dGi" $memory))) }}
+{{- /* An owner needs 400 bytes for each object in memory, and 500 for each on disk.
+       The smallest usual object is a block of 16 tokens from one of 8 ranks. Sizes are in MiB. */}}
+{{- $memory := mul $values.memoryGiB 1024 }}
+{{- $disk := mul ($values.diskGiB | default 0) 1024 }}
+{{- $records := div (add (mul 400 $memory) (mul 500 $disk)) (mul 2 $values.bytesPerToken) }}
+{{- $pageTables := div $memory 512 }}
+{{- $checksums := div $disk 16384 }}
+{{- $limit := printf "%dMi" (add $memory 1024 $records $pageTables $checksums) }}
+{{- $resources := merge (deepCopy ($values.resources | default dict)) (dict "limits" (dict "memory" $limit)) }}
 {{- if .Values.rdma.enabled }}
 {{- $resources = merge $resources (dict "limits" (dict .Values.rdma.resource 1)) }}
 {{- end }}
