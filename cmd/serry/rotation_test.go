@@ -16,6 +16,7 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"sync/atomic"
@@ -201,12 +202,18 @@ func TestAnOwnerThatMissesARotation(t *testing.T) {
 	p.serve("--memory 32MiB --name behind")
 	t.Setenv("SERRY_SECRET_FILE", common)
 	p.store(0, "value", "put key")
+	stat := func() string {
+		out, err := exec.Command(self(t), args("--as serry store stat --timeout 1m --master", p.Address)...).CombinedOutput()
+		require.NoError(t, err, "%s", out)
+		return string(out)
+	}
+	require.NotContains(t, stat(), "refuses")
 
 	swapFile(t, common, next+old, p.output)
 	require.Contains(t, p.store(0, "", "get key"), "value")
-	require.Contains(t, p.store(0, "", "stat"), "refuses the first line of SERRY_SECRET_FILE")
+	require.Contains(t, stat(), "refuses the first line of SERRY_SECRET_FILE")
 	swapFile(t, common, next, p.output)
-	require.Regexp(t, "new connections to the owner behind fail: .*authentication failed", p.store(0, "", "stat"))
+	require.Regexp(t, "new connections to the owner behind fail: .*authentication failed", stat())
 }
 
 // awaitAll waits until a rank's process, other than the one given, is in a view of three, and returns it.
@@ -361,7 +368,7 @@ func TestStatNamesAnOwnerWithAnExpiredCertificate(t *testing.T) {
 	_, ownerOut := p.serve("--memory 8MiB --name first")
 	stat := func() string {
 		var out bytes.Buffer
-		require.Zero(t, run(args("store stat --master", p.Address, tlsArgs(good, ca)), &out, &out), &out)
+		require.Zero(t, run(args("store stat --timeout 1m --master", p.Address, tlsArgs(good, ca)), &out, &out), &out)
 		return out.String()
 	}
 	require.NotContains(t, stat(), "fail")
