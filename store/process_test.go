@@ -352,6 +352,29 @@ func TestStandbyTakesOver(t *testing.T) {
 	lacks(t, c, "removed")
 }
 
+func TestAnEncryptingMasterThatDoesNotLeadYetIsAwaited(t *testing.T) {
+	long.Slow(t)
+	t.Setenv("SERRY_SECRET", strings.Repeat("secret", 6))
+	t.Setenv("SERRY_ENCRYPT", "on")
+	members, err := harness.StartEtcd(ctx, nil, t.TempDir(), 1)
+	if errors.Is(err, harness.ErrNoEtcd) {
+		t.Skip(err)
+	}
+	require.NoError(t, err)
+	defer members[0].Kill()
+	cfg := master.Config{Etcd: harness.EtcdURL(members)}
+	leader := startMaster(t, cfg)
+	require.NoError(t, open(t, store.Config{Master: cfg.Etcd, Timeout: patience}).Close())
+	standby := startMaster(t, cfg)
+
+	began := time.Now()
+	_, err = store.Open(ctx, store.Config{Master: standby.address, Listen: []string{"127.0.0.1"}, Timeout: time.Second, Log: quiet})
+	require.ErrorIs(t, err, store.ErrUnavailable)
+	require.GreaterOrEqual(t, time.Since(began), time.Second, "it gave up early: %v", err)
+	leader.kill()
+	open(t, store.Config{Master: standby.address, Timeout: patience})
+}
+
 func TestClientWithoutClusterFindsEitherDefault(t *testing.T) {
 	t.Parallel()
 	members, err := harness.StartEtcd(ctx, nil, t.TempDir(), 1)

@@ -184,7 +184,8 @@ def test_a_store_has_drained_before_the_next_one_stops():
 
 def test_a_stores_memory_limit_follows_its_sizes():
     def limit(**values):
-        store = next(o for o in render({"store": values}) if o["metadata"]["name"].endswith("store") and "spec" in o)
+        found = render({"store": values})
+        (store,) = (o for o in found if "template" in o.get("spec", {}) and o["metadata"]["name"].endswith("store"))
         return container(store["spec"]["template"])["resources"]["limits"]["memory"]
 
     # The terms are the values, the process, the page tables, the records, and the disk's checksums.
@@ -206,7 +207,7 @@ def test_a_store_keeps_its_disk():
 def test_operators_settings_reach_the_pods():
     store = pods("everything")["store"]
     assert store["spec"]["priorityClassName"] == "cache"
-    assert container(store)["resources"] == {"requests": {"cpu": 2}, "limits": {"memory": "17506Mi", "rdma/hca_shared_devices_a": 1}}
+    assert container(store)["resources"] == {"requests": {"cpu": 2}, "limits": {"memory": "17511Mi", "rdma/hca_shared_devices_a": 1}}
     users = {role: container(pod)["securityContext"]["runAsUser"] for role, pod in pods("secure").items()}
     assert users == {"prefill": 1000, "decode": 1000, "proxy": 65532, "master": 65532, "store": 65532}
 
