@@ -16,8 +16,9 @@ import (
 // commitTime is the minimum time that a call allows for committing its puts, even after its context has ended.
 const commitTime = 2 * time.Second
 
-// Put stores a value under a key that has none, and otherwise returns ErrExists. Of two puts of one key, the first to finish wins. If the
-// pool is full, Put waits until enough has been evicted.
+// Put stores a value under a key that has none, and otherwise returns ErrExists. Of two puts of one key, the first to finish wins. If
+// another client is already writing the key, Put waits for it for up to 2 seconds, instead of writing the value again.
+// If the pool is full, Put waits until enough has been evicted.
 func (c *Client) Put(ctx context.Context, key string, value []byte, options PutOptions) error {
 	o := c.beginOne(ctx, key, value)
 	defer o.free()

@@ -146,6 +146,10 @@ type Counters struct {
 	// UsableHits counts those ExistsHits that came before the first miss of their lookup. An engine can use
 	// no others.
 	UsableHits uint64 `json:"usable_hits"`
+
+	PutsContended uint64 `json:"puts_contended"` // calls that waited for another client's put of their keys
+	ExtrasMade    uint64 `json:"extras_made"`    // extra replicas made for hot objects (see Pool.ExtraReplicas)
+	ExtrasDropped uint64 `json:"extras_dropped"` // extra replicas that gave way to puts, copies or hotter objects
 }
 
 // Peer describes a client that the master refuses.
@@ -182,4 +186,9 @@ type Pool struct {
 	Refused []Peer `json:"refused,omitempty"`
 	// Recovery is nil unless the role is "recovering".
 	Recovery *Recovery `json:"recovery,omitempty"`
+
+	// ExtraReplicas counts the copies in memory beyond those that were asked for, which objects with many readers
+	// get. ExtraBytes is their memory, including that of the ones that are being made or freed.
+	ExtraReplicas int64 `json:"extra_replicas"`
+	ExtraBytes    int64 `json:"extra_bytes"`
 }

@@ -236,35 +236,6 @@ func later(a, b time.Time) time.Time {
 	return b
 }
 
-func (x *connection) begin() error {
-	p := &x.put
-	p.Hold, p.Urgency, p.Last = x.in.U64(), catalog.Demand, false
-	spaceWait := time.Duration(x.in.U64())
-	p.Options.Decode(&x.in)
-	x.decodeKeys(true)
-	wait, round := catalog.Evicting, uint64(0)
-	err := x.withPut(func(c *catalog.Catalog, cl *catalog.Client) {
-		x.hashKeys(c, cl)
-		if !x.leader.freeingForPut {
-			wait, round = c.Begin(cl, p, &x.out)
-		}
-		if wait != catalog.NoWait {
-			c.CountWait()
-		}
-	})
-	if err == nil && wait != catalog.NoWait {
-		limit := time.Until(x.deadline)
-		if spaceWait > 0 {
-			limit = min(limit, spaceWait)
-		}
-		round, err = x.awaitSpace(limit)
-	}
-	if err != nil {
-		return err
-	}
-	return x.await(round, false)
-}
-
 func (x *connection) refresh() error {
 	hold, position, found := x.in.U64(), x.in.U32(), false
 	err := x.withSession(func(c *catalog.Catalog, cl *catalog.Client) { found = c.Refresh(cl, hold, position, &x.out) })
@@ -298,6 +269,9 @@ func (x *connection) commit() error {
 		for i := range x.endings {
 			round = max(round, c.Commit(cl, hold, &x.endings[i]))
 			marked = marked || len(x.endings[i].Marks) > 0
+		}
+		if x.leader.contendedPuts.Load() > 0 {
+			x.leader.broadcast()
 		}
 	})
 	if err = cmp.Or(err, x.await(round, true)); err != nil {

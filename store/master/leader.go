@@ -53,6 +53,8 @@ type leader struct {
 	spaceWaitLock chan struct{}              // a lock, held by the put for which space is being freed
 	served        atomic.Pointer[connection] // the connection that sent the latest request
 
+	contendedPuts atomic.Int32 // the number of puts that wait for a commit
+
 	refusals     refusals
 	writingSince atomic.Int64 // the host.Nanotime at which the journal write in progress began, or 0
 

@@ -16,9 +16,9 @@ const (
 	stuckPause     = 10 * time.Millisecond
 )
 
-// awaitSpace retries the connection's Begin until it has its results. Waiting puts take turns, and while space is being freed for one, no
-// other put begins. So small puts cannot starve a large one.
-func (x *connection) awaitSpace(limit time.Duration) (round uint64, err error) {
+// awaitSpace retries the connection's Begin until it has its results, or is Contended. Waiting puts take turns, and
+// while space is being freed for one, no other put begins. So small puts cannot starve a large one.
+func (x *connection) awaitSpace(limit time.Duration) (wait catalog.Wait, round uint64, err error) {
 	l, p, start := x.leader, &x.put, time.Now()
 	deadline, wait := start.Add(limit), catalog.Stuck
 	attempt := func(c *catalog.Catalog) {
@@ -52,8 +52,8 @@ func (x *connection) awaitSpace(limit time.Duration) (round uint64, err error) {
 			_ = l.with(func(*catalog.Catalog) { l.freeingForPut = false })
 		}
 		<-l.spaceWaitLock
-		if stopped != nil || wait == catalog.NoWait {
-			return round, cmp.Or(stopped, err)
+		if stopped != nil || wait == catalog.NoWait || wait == catalog.Contended {
+			return wait, round, cmp.Or(stopped, err)
 		}
 		time.Sleep(min(stuckPause, time.Until(deadline)))
 	}
@@ -62,5 +62,5 @@ func (x *connection) awaitSpace(limit time.Duration) (round uint64, err error) {
 	if wait == catalog.Mounting { // clients retry after ErrUnavailable, until their own deadline
 		err = fmt.Errorf("%w: it is recovering, and the memory that could take the object is still mounting", protocol.ErrUnavailable)
 	}
-	return round, cmp.Or(stopped, err)
+	return catalog.NoWait, round, cmp.Or(stopped, err)
 }

@@ -91,7 +91,7 @@ func (b *backlog) attempt(x *copier, h handle, try func(ref) outcome) bool {
 func (b *backlog) lane(target *segment) *lane {
 	i := slices.IndexFunc(b.lanes, func(l *lane) bool { return l.target == target })
 	if i < 0 {
-		i, b.lanes = len(b.lanes), append(b.lanes, &lane{target: target, load: target.load()})
+		i, b.lanes = len(b.lanes), append(b.lanes, &lane{target: target, load: target.loadOf(b.member == toSpread)})
 	}
 	return b.lanes[i]
 }

@@ -80,9 +80,11 @@ type Catalog struct {
 	tenants  []*tenant // indexed by ID; nil for tenants that were released
 	byName   map[string]*tenant
 	counters info.Counters
-	counts   struct{ objects, bytes, soft, hard, degraded int64 }
+	counts   struct{ objects, bytes, soft, hard, degraded, extras int64 }
 	wipes    []*Wipe // the running wipes
 	watches  []*Watch
+	lookups  uint64             // the number of the latest Lookup
+	late     map[ref]lateLeases // for the objects with the flag lingers
 
 	Clients      Clients
 	Owners       Owners
@@ -92,6 +94,7 @@ type Catalog struct {
 	evictor      evictor
 	reuse        reuse
 	copier       copier
+	spreader     spreader
 	keyLogger    keyLogger
 	ages         ages
 	tenantsSwept time.Duration
@@ -109,6 +112,8 @@ func New(policy Policy, l *ledger.Ledger, seed uint64) *Catalog {
 	c.copier.init(c)
 	c.placer.c, c.placer.draws, c.evictor.c, c.keyLogger.c = c, seed, c, c
 	c.prompts.c = c
+	c.late = map[ref]lateLeases{}
+	c.spreader.c, c.spreader.queue.member = c, toSpread
 	c.ages.note(l.Stamp(), 0)
 	return c
 }
@@ -133,6 +138,7 @@ func (c *Catalog) Tick() (busy bool) {
 	c.evictor.findEndedPins()
 	c.evictor.background(4096)
 	c.copier.scan()
+	c.spreader.tick()
 	c.copier.pump()
 	return logging || c.evictor.active || c.copier.busy() || len(c.Owners.leaving) > 0
 }

@@ -37,7 +37,9 @@ func (c *Catalog) census(o *object, stripe uint32) census {
 func (c *Catalog) censusFrom(rid ref, stripe uint32) (n census, next ref) {
 	for n.stripe = stripe; rid != 0 && c.replicas.At(rid).index <= stripe; rid = c.replicas.At(rid).next {
 		if r := c.replicas.At(rid); r.index == stripe && (r.state == live || r.state == filling) {
-			n.add(c.segmentOf(r), r.state == live)
+			s := c.segmentOf(r)
+			doubtful := r.extra && s.owner.slow // a drain must not take it for a finished copy
+			n.add(s, r.state == live && !doubtful)
 		}
 	}
 	return n, rid

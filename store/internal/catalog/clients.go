@@ -22,6 +22,7 @@ type Client struct {
 	name   string
 	heard  time.Duration
 	holds  map[uint64]*hold
+	puts   int  // the number of open puts in all holds
 	closed bool // the connection has ended, and only its leases remain until they expire
 
 	locality      locality
@@ -37,6 +38,7 @@ type hold struct {
 	objects []ref // for a put, indexed by position in the request, and 0 once that put has ended
 	puts    int   // the number of puts that are still open
 	replace bool
+	lookup  uint64 // for leases, the number of their Lookup
 }
 
 func (x *Clients) init(c *Catalog) { x.c, x.sessions = c, map[uint64]*Client{} }
@@ -127,6 +129,7 @@ func (x *Clients) keep(cl *Client, id uint64, h *hold, empty bool) {
 		x.recycle(h)
 	} else {
 		cl.holds[id] = h
+		cl.puts += h.puts
 	}
 }
 
@@ -147,9 +150,10 @@ func (x *Clients) end(cl *Client, id uint64) {
 		if object != 0 && h.puts > 0 {
 			x.c.abandon(object)
 		} else if object != 0 {
-			x.c.releaseReader(object)
+			x.c.releaseReader(object, h.lookup)
 		}
 	}
+	cl.puts -= h.puts
 	delete(cl.holds, id)
 	x.recycle(h)
 }

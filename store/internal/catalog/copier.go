@@ -66,6 +66,14 @@ func (s *segment) load() *load {
 	return &s.owner.memoryLoad
 }
 
+// loadOf is like load, but returns that of the extras if extra is set.
+func (s *segment) loadOf(extra bool) *load {
+	if extra {
+		return &s.owner.extraLoad
+	}
+	return s.load()
+}
+
 func (x *copier) busy() bool {
 	return len(x.restores.ready) > 0 || len(x.offloads.ready) > 0 || len(x.devices.ready) > 0 || x.cursor != 0
 }
@@ -144,6 +152,7 @@ func (x *copier) pump() {
 		x.restores.pump(x, x.restore)
 	}
 	x.pumpDisks()
+	x.c.spreader.pump()
 }
 
 // restore starts the copies that give every stripe of an object its wanted replicas in memory. It never evicts the last replica of another
@@ -207,6 +216,9 @@ func (x *copier) restoreStripe(id ref, n *census) outcome {
 		}
 	}
 	s, fits := c.placer.choose(o, &request)
+	if !fits && c.yieldExtras(&request, request.Bytes, true) == afterDrops {
+		return blocked
+	}
 	if urgent && (!fits || s.owner.slow) {
 		request.FreeOnly = false
 		s, fits = c.placer.choose(o, &request)
@@ -228,6 +240,9 @@ func (x *copier) toMemory(id ref, stripe uint32, only []int) outcome {
 	}
 	request := place.Request{Bytes: o.shape().Length(stripe), Taken: n.taken, Only: only}
 	s, fits := c.placer.choose(o, &request)
+	if !fits && c.yieldExtras(&request, request.Bytes, true) != noYield {
+		return blocked
+	}
 	return x.copyTo(id, stripe, shortage{segment: s, bytes: request.Bytes}, fits)
 }
 
@@ -239,7 +254,7 @@ func (x *copier) copyTo(id ref, stripe uint32, short shortage, fits bool) outcom
 	case x.stalled(short.segment):
 		return stalled
 	case fits:
-		return x.fetch(id, stripe, short.segment)
+		return x.fetch(id, stripe, short.segment, false)
 	}
 	o := x.c.objects.At(id)
 	o.readers++ // keeps the eviction from choosing this object
@@ -313,14 +328,14 @@ func (x *copier) toDisk(id ref, n *census, s *segment) outcome {
 	if s.diskUsed+bytes > s.diskLimit {
 		return blocked
 	}
-	return x.fetch(id, n.stripe, s)
+	return x.fetch(id, n.stripe, s, false)
 }
 
 // fetch tells the owner of a segment to copy a stripe into it. The segment must have room.
-func (x *copier) fetch(id ref, stripe uint32, s *segment) outcome {
-	c, o := x.c, x.c.objects.At(id)
+func (x *copier) fetch(id ref, stripe uint32, s *segment, extra bool) outcome {
+	c, o, load := x.c, x.c.objects.At(id), s.loadOf(extra)
 	piece := protocol.PieceID{Version: o.version, Index: stripe}
-	if s.load().full() {
+	if load.full() {
 		x.blocker = s
 		return blocked
 	}
@@ -328,7 +343,7 @@ func (x *copier) fetch(id ref, stripe uint32, s *segment) outcome {
 		return blocked
 	}
 	c.Rounds.show(o) // so that the copy does not inherit a Piece.Replaces that has long been settled
-	rid, r := c.placer.allocate(id, stripe, s, filling)
+	rid, r := c.placer.allocate(id, stripe, s, filling, extra)
 	c.keyLogger.log(s, o)
 	m := c.Owners.message(protocol.Fetch, s)
 	m.Sources = m.Sources[:0]
@@ -341,21 +356,22 @@ func (x *copier) fetch(id ref, stripe uint32, s *segment) outcome {
 	c.Owners.send(s.owner, m)
 	o.readers++
 	s.fetches[piece] = rid
-	if s.load().fetches == 0 {
-		s.load().moved = c.now
+	if load.fetches == 0 {
+		load.moved = c.now
 	}
-	s.load().fetches++
-	s.load().bytes += m.Piece.Bytes()
+	load.fetches++
+	load.bytes += m.Piece.Bytes()
 	return started
 }
 
 // endFetch removes a fetch from its segment, and returns its object. The caller must decrement that object's readers.
 func (x *copier) endFetch(s *segment, piece protocol.PieceID) ref {
-	id := x.c.replicas.At(s.fetches[piece]).object
+	r := x.c.replicas.At(s.fetches[piece])
+	id, load := r.object, s.loadOf(r.extra)
 	delete(s.fetches, piece)
-	s.load().fetches--
-	s.load().moved = x.c.now
-	s.load().bytes -= x.c.objects.At(id).shape().Length(piece.Index)
+	load.fetches--
+	load.moved = x.c.now
+	load.bytes -= x.c.objects.At(id).shape().Length(piece.Index)
 	return id
 }
 
@@ -365,12 +381,15 @@ func (x *copier) fetched(s *segment, piece protocol.PieceID, status protocol.Sta
 		return
 	}
 	id := x.endFetch(s, piece)
-	o := c.objects.At(id)
+	o, extra := c.objects.At(id), c.replicas.At(rid).extra
 	switch {
 	case c.replicas.At(rid).state != filling:
 	case status != protocol.OK:
 		c.release(rid)
-		x.failed(id, s, piece, status)
+		x.failed(id, s, piece, status, extra)
+	case extra:
+		c.counters.ExtrasMade++
+		c.setState(rid, live)
 	default:
 		if s.Disk {
 			c.counters.Offloads++
@@ -387,7 +406,7 @@ func (x *copier) fetched(s *segment, piece protocol.PieceID, status protocol.Sta
 	x.pump()
 }
 
-func (x *copier) failed(id ref, s *segment, piece protocol.PieceID, status protocol.Status) {
+func (x *copier) failed(id ref, s *segment, piece protocol.PieceID, status protocol.Status, extra bool) {
 	c, o := x.c, x.c.objects.At(id)
 	switch {
 	case status == protocol.Corrupt:
@@ -401,10 +420,13 @@ func (x *copier) failed(id ref, s *segment, piece protocol.PieceID, status proto
 	case s.Disk:
 		s.pausedUntil = c.now + diskPause
 	}
-	if !s.Disk {
+	switch {
+	case extra:
+		s.extras.barredUntil = c.now + barTime
+	case !s.Disk:
 		x.pausedUntil = c.now + fetchPause
 		x.restores.push(id, o)
-	} else {
+	default:
 		x.wantOffload(id, o)
 	}
 }

@@ -354,7 +354,9 @@ func (d *Drain) replace(rid ref, n *census) outcome {
 	case same != onlyNewer && other != onlyNewer:
 		return impossible
 	}
-	c.evictor.evictWhole(id)
+	if !c.evictor.evictWhole(id) {
+		return blocked
+	}
 	return started
 }
 
@@ -383,10 +385,13 @@ func (d *Drain) toMemory(id ref, n *census, evict bool) attempt {
 	}
 	request := place.Request{Bytes: o.shape().Length(n.stripe), Taken: n.taken, Only: d.only}
 	s, fits := c.placer.choose(o, &request)
+	crowds := !evict && d.crowds(o, request.Bytes)
 	switch {
+	case !fits && !crowds && c.yieldExtras(&request, request.Bytes, true) != noYield:
+		return copying
 	case s == nil:
 		return noTarget
-	case !evict && (!fits || d.crowds(o, request.Bytes)):
+	case crowds, !evict && !fits:
 		return noRoom
 	case !fits && s.freeing < request.Bytes && c.evictor.outlasts(s, o):
 		return onlyNewer
@@ -426,7 +431,8 @@ func (d *Drain) toDisk(id ref, n *census, evict bool) attempt {
 }
 
 // outlasts reports whether everything that segment s could evict should be kept longer than o, so that o should be evicted instead.
+// Nothing outlasts a leased object.
 func (e *evictor) outlasts(s *segment, o *object) bool {
-	oldest := e.oldest(s)
-	return !e.c.policy.NoEviction && oldest != math.MaxInt64 && oldest > e.rank(o)
+	oldest, evictable := e.oldest(s), !e.c.policy.NoEviction && !o.beingRead()
+	return evictable && oldest != math.MaxInt64 && oldest > e.rank(o)
 }

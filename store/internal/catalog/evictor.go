@@ -28,6 +28,7 @@ const (
 )
 
 // evictor frees space, from the least recently used end of a segment's or a tenant's lists. It never scans the whole index.
+// Every eviction of an object ends in evict or evictWhole, and both refuse one that has readers.
 type evictor struct {
 	c        *Catalog
 	active   bool // the pool has passed its high watermark, and is not back below the low one
@@ -82,7 +83,8 @@ func (e *evictor) findEndedPins() {
 			if s := c.segmentOf(r); r.state == live && !e.pinEnded(e.objectOf(s.lists[softPinned].tail)) {
 				c.toBack(&s.lists[softPinned], bySegment, rid)
 			}
-			if l := &c.tenants[o.tenant].lists[softPinned]; r.state == live && !c.segmentOf(r).Disk && !e.pinEnded(e.objectOf(l.tail)) {
+			listed := r.state == live && !c.segmentOf(r).Disk && !r.extra
+			if l := &c.tenants[o.tenant].lists[softPinned]; listed && !e.pinEnded(e.objectOf(l.tail)) {
 				c.toBack(l, byTenant, rid)
 			}
 		}
@@ -181,8 +183,7 @@ func (e *evictor) dropOldest() bool {
 			return false
 		}
 		id := e.c.replicas.At(cmp.Or(s.lists[unpinned].tail, s.lists[softPinned].tail)).object
-		if e.c.objects.At(id).readers == 0 {
-			e.evictWhole(id)
+		if e.evictWhole(id) {
 			return true
 		}
 		e.c.beginLap(id, 0) // it is being read, so it counts as used now
@@ -190,10 +191,14 @@ func (e *evictor) dropOldest() bool {
 	return false
 }
 
-// evictWhole removes an object from all tiers.
-func (e *evictor) evictWhole(id ref) {
+// evictWhole removes an object from all tiers unless it is leased, and reports whether it did.
+func (e *evictor) evictWhole(id ref) bool {
+	if e.c.objects.At(id).beingRead() {
+		return false
+	}
 	e.c.counters.Evictions++
 	e.c.discard(id)
+	return true
 }
 
 // run carries out a sweep. Under Policy.NoEviction it frees only the memory of objects that are on a disk.
@@ -308,7 +313,7 @@ func (e *evictor) take(x *sweep, id ref) {
 }
 
 func (e *evictor) inUse(x *sweep, o *object) bool {
-	return o.readers > 0 || x.urgency < Force && o.flags&promised != 0 && o.leased > e.c.now
+	return o.beingRead() || x.urgency < Force && o.flags&promised != 0 && o.leased > e.c.now
 }
 
 // awaitsDisk reports whether an object must stay in memory until it has been offloaded to a disk. It starts that offload.
@@ -331,9 +336,13 @@ func (e *evictor) evictGroup(x *sweep, id ref) {
 }
 
 // evict drops an object's replicas in the sweep's tier. If that leaves the object incomplete, it discards the whole object.
+// It leaves a leased object alone.
 func (e *evictor) evict(x *sweep, id ref) {
 	c := e.c
 	o, before := c.objects.At(id), x.freed
+	if o.beingRead() {
+		return
+	}
 	for rid, r := range c.replicasOf(o) {
 		s := c.segmentOf(r)
 		if r.state != live || s.Disk != x.disk {
@@ -342,7 +351,7 @@ func (e *evictor) evict(x *sweep, id ref) {
 		c.drop(rid)
 		if x.disk && x.lists == &s.lists {
 			x.freed += c.diskBytes(o, r.index)
-		} else if x.which == byTenant || x.lists == &s.lists {
+		} else if x.which == byTenant && !r.extra || x.lists == &s.lists {
 			x.freed += o.shape().Length(r.index)
 		}
 	}

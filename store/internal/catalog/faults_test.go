@@ -122,7 +122,7 @@ func (s *simulation) restoreState() {
 	s.stopMaster()
 	s.records = newest
 	s.startMaster()
-	s.refusals++
+	s.seen.refusals++
 }
 
 // restoreDisk restarts an owner with the backup of its disk, if the journal has a later revision of it. The newest copy is put back

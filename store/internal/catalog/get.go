@@ -63,6 +63,8 @@ func (c *Catalog) reachable(o *object) bool {
 // Lookup appends the results of protocol.Lookup.
 func (c *Catalog) Lookup(cl *Client, hold uint64, keys []Key, out *codec.Encoder) (round uint64) {
 	h := c.Clients.newHold()
+	c.lookups++
+	h.lookup = c.lookups
 	for i := range keys {
 		if len(*out) > fullResponse {
 			out.U8(uint8(protocol.Later))
@@ -75,7 +77,8 @@ func (c *Catalog) Lookup(cl *Client, hold uint64, keys []Key, out *codec.Encoder
 			continue
 		}
 		round, h.objects = max(round, c.Rounds.show(o)), append(h.objects, id)
-		o.readers, o.leased, o.flags = o.readers+1, c.now+c.policy.LeaseTime, o.flags&^promised
+		c.addReader(id, o)
+		o.leased, o.flags = c.now+c.policy.LeaseTime, o.flags&^promised
 		c.reuse.noteGet(o)
 		c.touch(id)
 		if o.flags&inMemory != 0 {
@@ -86,7 +89,11 @@ func (c *Catalog) Lookup(cl *Client, hold uint64, keys []Key, out *codec.Encoder
 		}
 		out.U8(uint8(protocol.OK))
 		c.encodeLayout(o, live, out)
+		if o.flags&inMemory != 0 {
+			c.spreader.noteGet(id, o, c.layout.Locations)
+		}
 	}
+	c.spreader.pump()
 	c.Clients.keep(cl, hold, h, len(h.objects) == 0)
 	return round
 }

@@ -146,3 +146,17 @@ func TestLeasedObjectIsNotEvicted(t *testing.T) {
 	s.beginLarge(1)
 	require.Nil(t, s.current(lease), "only the lease was to keep it")
 }
+
+func TestDrainEvictsNoLeasedObject(t *testing.T) {
+	s := newDrainBed(t, 100, 0)
+	s.lookup(2)
+	s.pause(time.Millisecond)
+	for n := 1; n < 100; n += 2 { // everything in the target is used later
+		s.c.NamePrompt(s.client, []Key{simKey(n)})
+	}
+	d, err := s.c.NewDrain([]string{"a"}, DrainOptions{})
+	require.NoError(t, err)
+	s.run(d)
+	require.NotNil(t, s.current(s.leases[0]))
+	s.audit()
+}

@@ -22,21 +22,21 @@ type object struct {
 	version  uint64
 	size     uint64
 	group    uint64
-	round    uint64 // the ticket that must be final before clients may see the object (see Rounds)
-	used     time.Duration
+	round    uint64        // the ticket that must be final before clients may see the object (see Rounds)
+	used     time.Duration // its last use, or while it is being written, the start of its put
 	leased   time.Duration // the time at which its lease ends
 	stripe   uint32
 	pinTime  uint32 // how long its soft pin lasts, in seconds
 	replicas ref    // the head of its list of replicas, which is sorted by stripe
 	peers    links  // links the objects of its group in a ring
-	readers  uint32 // the number of leases and fetches; its memory is not reused while there are any
+	readers  uint32 // the number of leases and fetches; no memory that they may read is reused
 	keyBytes uint16
 	tenant   uint16
 	wanted   uint8 // the number of replicas that it should have in memory
 	pin      info.Pin
 	flags    flags
 	state    objectState
-	hits     uint8 // the number of gets since it left memory
+	hits     uint8 // the number of gets since it left memory; in memory, of those that found it crowded
 
 	onDevices uint8 // the number of replicas that it should have on block devices
 	usage     usage
@@ -71,11 +71,16 @@ const (
 	adopted                        // it has not been used since an owner reported it; the field leased holds that time
 	continued                      // the missing keys of a lookup have followed it
 	forked                         // so have those of a second lookup
+	toSpread                       // it is in spreader.queue
+	lingers                        // it has had dropped replicas since it was last without earlier readers (see lateLeases)
 )
 
 func (o *object) shape() protocol.Shape {
 	return protocol.Shape{Size: o.size, Stripe: uint64(o.stripe)}
 }
+
+// stored reports whether the object has been committed, and has not been removed.
+func (o *object) stored() bool { return o.state == complete || o.state == partial }
 
 func (o *object) set(f flags, on bool) {
 	o.flags &^= f
@@ -94,6 +99,7 @@ type replica struct {
 	checksum uint32
 	unit     uint32 // its offset, in units of space.Align bytes
 	state    replicaState
+	extra    bool // see extras.go
 }
 
 func (r *replica) offset() uint64 { return uint64(r.unit) * space.Align }
@@ -107,7 +113,7 @@ const (
 	live                                 // it can be read
 	dropDeferred                         // it was replaced, and is dropped once the owners have confirmed the new version
 	dropping                             // its owner has been told to forget it
-	dropped                              // its owner has forgotten it; its space is freed after the last reader
+	dropped                              // its owner has forgotten it; its space is freed after its last reader
 	quarantined                          // its put was abandoned; its space is freed once the writer is fenced
 )
 

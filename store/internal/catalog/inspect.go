@@ -44,6 +44,7 @@ func (c *Catalog) Overview() info.Pool {
 		ID: c.ledger.Pool.String(), Role: "leader", Uptime: c.now, Clients: c.Clients.open, Objects: c.counts.objects, SoftPinned: c.counts.soft,
 		HardPinned: c.counts.hard, UnderReplicated: c.counts.degraded, Tombstones: int64(c.ledger.Tombstones()), Counters: c.counters,
 	}
+	p.ExtraReplicas, p.ExtraBytes = c.counts.extras, int64(c.spreader.bytes)
 	if c.Owners.stale != nil {
 		p.Role = "stale"
 	} else if !c.Owners.recovered {

@@ -69,19 +69,33 @@ func (c *Catalog) account(rid ref, r *replica, s *segment, add bool) {
 		return
 	}
 	s.padding += sign * (space.Round(bytes) - bytes)
+	if r.extra {
+		c.accountExtra(r, s, space.Round(bytes), sign)
+	} else if r.state <= live {
+		t.used += sign * bytes
+	}
+	if r.state == live || r.state == filling && r.extra {
+		enlist(c.tenantList(o, r), byTenant)
+	}
 	switch r.state {
 	case reserved, filling:
-		t.used, s.incoming = t.used+sign*bytes, s.incoming+int(sign)
+		s.incoming += int(sign)
 	case live:
-		enlist(&t.lists[o.list()], byTenant)
 		enlist(&s.granules[r.offset()/granule], byAddress)
-		t.used += sign * bytes
-		if o.pin == info.HardPin {
+		if o.pin == info.HardPin && !r.extra {
 			s.pinned += sign * space.Round(bytes)
 		}
 	case dropDeferred, dropping, quarantined:
 		s.freeing += sign * space.Round(bytes)
 	}
+}
+
+// tenantList returns the list in which a live replica in memory is linked byTenant.
+func (c *Catalog) tenantList(o *object, r *replica) *list {
+	if r.extra {
+		return &c.segmentOf(r).extras.list
+	}
+	return &c.tenants[o.tenant].lists[o.list()]
 }
 
 // release frees a replica and its space.
@@ -129,27 +143,30 @@ func (c *Catalog) publish(rid ref) {
 // coverage counts those replicas of an object that are in a given state.
 type coverage struct {
 	stripes   int // the number of stripes that have at least one
-	memory    int // the lowest number in memory, over all stripes
+	memory    int // the lowest number in memory, over all stripes, without extras
 	devices   int // the lowest number on block devices, over all stripes
 	anyMemory bool
+	anyExtra  bool
 	disk      bool // every stripe is on a disk
 }
 
 func (c *Catalog) coverage(o *object, state replicaState) coverage {
 	x, onDisk := coverage{memory: math.MaxInt, devices: math.MaxInt}, 0
 	for rid := o.replicas; rid != 0; {
-		memory, disk, devices := 0, 0, 0
+		memory, extra, disk, devices := 0, 0, 0, 0
 		for stripe := c.replicas.At(rid).index; rid != 0 && c.replicas.At(rid).index == stripe; rid = c.replicas.At(rid).next {
 			if r := c.replicas.At(rid); r.state == state && c.segmentOf(r).Disk {
 				disk = 1
 				if c.segmentOf(r).Device {
 					devices++
 				}
+			} else if r.state == state && r.extra {
+				extra, x.anyExtra = 1, true
 			} else if r.state == state {
 				memory++
 			}
 		}
-		x.stripes, onDisk = x.stripes+min(memory+disk, 1), onDisk+disk
+		x.stripes, onDisk = x.stripes+min(memory+extra+disk, 1), onDisk+disk
 		x.memory, x.devices, x.anyMemory = min(x.memory, memory), min(x.devices, devices), x.anyMemory || memory > 0
 	}
 	stripes := o.shape().Stripes()
@@ -183,24 +200,23 @@ func (c *Catalog) count(o *object, n int64) {
 // change of the object's replicas or readers.
 func (c *Catalog) update(id ref) {
 	o := c.objects.At(id)
-	if o.state == complete || o.state == partial {
+	if o.stored() {
 		c.classify(id, o)
 	}
-	if o.readers > 0 {
-		return
+	if !c.mayReadDropped(id, o) {
+		c.releaseDropped(id, o)
 	}
-	for rid, r := range c.replicasOf(o) {
-		if r.state == dropped {
-			c.release(rid)
-		}
-	}
-	if o.state == dead && o.replicas == 0 {
+	if o.readers == 0 && o.state == dead && o.replicas == 0 {
 		c.freeObject(id)
 	}
 }
 
 func (c *Catalog) classify(id ref, o *object) {
 	x := c.coverage(o, live)
+	if x.anyExtra && x.memory < int(o.wanted) {
+		c.replaceLost(o)
+		x = c.coverage(o, live)
+	}
 	if x.stripes == 0 {
 		c.retire(id, dropping)
 		return
@@ -245,15 +261,6 @@ func (c *Catalog) discard(id ref) {
 	c.update(id)
 }
 
-// releaseReader ends one lease of an object. It may free the object.
-func (c *Catalog) releaseReader(id ref) {
-	o := c.objects.At(id)
-	o.readers--
-	if o.readers == 0 && (o.state != complete || c.replicas.At(o.replicas).next != 0) {
-		c.update(id)
-	}
-}
-
 // touch marks an object and its group as used now, and moves their replicas to the front of the LRU lists.
 func (c *Catalog) touch(id ref) {
 	if c.objects.At(id).used != c.now {
@@ -271,7 +278,7 @@ func (c *Catalog) beginLap(id ref, lap int) {
 			if s := c.segmentOf(r); r.state == live {
 				c.toFront(&s.lists[o.list()], bySegment, rid)
 				if !s.Disk {
-					c.toFront(&c.tenants[o.tenant].lists[o.list()], byTenant, rid)
+					c.toFront(c.tenantList(o, r), byTenant, rid)
 				}
 			}
 		}

@@ -52,7 +52,10 @@ type Owner struct {
 
 	queued, covered, confirmed int // bytes of commands: in total, up to the last Sync sent, and up to the last one answered
 
+	reads uint64 // a decaying sum of the bytes that readers were sent to it for
+
 	memoryLoad, diskLoad        load
+	extraLoad                   load // apart from memoryLoad, so that extras hold up no repair or drain
 	needSync, dirty, slow, gone bool
 	silent                      bool // it is slow, and has sent nothing for slowTime either
 }
@@ -119,6 +122,7 @@ func (x *Owners) Attach(sink Sink, address []byte, host uint64, hostname string,
 		sink: sink, number: x.attached, host: host, hostname: hostname, address: address, minor: minor, segments: map[protocol.ID]*segment{},
 		heard: x.c.now, asked: x.c.now, memoryLoad: load{batched: minor >= protocol.MinorDisks},
 	}
+	w.extraLoad = w.memoryLoad
 	w.prompt = x.c.prompts.start(mixed)
 	x.all[w] = true
 	return w
@@ -263,7 +267,7 @@ func (x *Owners) synced(w *Owner, number uint64) error {
 		if c.segmentOf(r).Disk || c.objects.At(id).readers == 0 {
 			c.release(rid)
 		} else {
-			c.setState(rid, dropped)
+			c.linger(rid)
 		}
 		c.update(id)
 	}

@@ -67,7 +67,7 @@ func (p *placer) refresh(s *segment) {
 		return
 	}
 	v := &p.views[s.view]
-	available, unpinned := s.space.FreeBytes()+s.freeing, v.Size-s.pinned
+	available, unpinned := s.space.FreeBytes()+s.freeing+s.extras.bytes, v.Size-s.pinned
 	if !v.Closed {
 		p.available, p.unpinned = p.available+available-s.available, p.unpinned+unpinned-v.Unpinned
 	}
@@ -75,7 +75,7 @@ func (p *placer) refresh(s *segment) {
 	s.available, v.Largest, v.Unpinned, v.Slow = available, s.space.Largest(), unpinned, s.owner.slow
 }
 
-// totals returns the bytes of all memory, of what is free or being freed, and of what is not hard-pinned.
+// totals returns the bytes of all memory, of what is free, being freed or held by extras, and of what is not hard-pinned.
 func (p *placer) totals() (capacity, available, unpinned uint64) {
 	return p.capacity, p.available, p.unpinned
 }
@@ -259,7 +259,7 @@ func (p *placer) placeStripes(id ref, o *object, fewer bool) (shortage, bool) {
 			if !fits {
 				return shortage{segment: s, bytes: min(r.Bytes+uint64(stripe)*uint64(o.stripe), protocol.MaxStripe)}, false
 			}
-			p.allocate(id, uint32(stripe), s, reserved)
+			p.allocate(id, uint32(stripe), s, reserved, false)
 			r.Taken = append(r.Taken, s.view)
 		}
 	}
@@ -267,13 +267,15 @@ func (p *placer) placeStripes(id ref, o *object, fewer bool) (shortage, bool) {
 }
 
 // allocate adds a replica in a segment that has room for it.
-func (p *placer) allocate(id ref, stripe uint32, s *segment, state replicaState) (ref, *replica) {
+func (p *placer) allocate(id ref, stripe uint32, s *segment, state replicaState, extra bool) (ref, *replica) {
 	rid, r := p.c.newReplica(id, stripe)
 	o := p.c.objects.At(id)
-	r.segment = s.number
+	r.segment, r.extra = s.number, extra
 	if !s.Disk {
 		r.unit = uint32(s.space.Allocate(o.shape().Length(stripe)) / space.Align)
-		s.lead.Add(&p.clock, o.shape().Length(stripe), s.Size, p.capacity)
+		if !extra { // it must not change where prompts go
+			s.lead.Add(&p.clock, o.shape().Length(stripe), s.Size, p.capacity)
+		}
 	} else {
 		s.lead.Add(&p.diskClock, p.c.diskBytes(o, stripe), s.diskShare(), p.diskCapacity)
 	}

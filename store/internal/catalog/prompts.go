@@ -64,6 +64,7 @@ type home struct {
 	spilled       bool   // it has had to change its owner
 	bytes         uint64 // the size of its largest batch
 	memory, disks sites
+	extras        sites
 }
 
 func (h *home) sites(disk bool) *sites {
@@ -278,7 +279,7 @@ func (x *prompts) continuing(last handle) prompt {
 	h, memory, disks := x.home(p), 0, 0
 	for _, r := range x.c.replicasOf(o) {
 		switch {
-		case r.index > 0 || r.state > live:
+		case r.index > 0 || r.state > live || r.extra:
 		case x.c.segmentOf(r).Disk:
 			h.disks.set(disks, r.segment)
 			disks++

@@ -18,6 +18,8 @@ type Put struct {
 	Urgency Urgency
 	Last    bool // the put cannot wait any longer
 
+	IgnoreRivals bool // it has waited long enough for other puts of its keys
+
 	prompt prompt
 }
 
@@ -26,15 +28,16 @@ type Wait uint8
 
 // The reasons.
 const (
-	NoWait   Wait = iota
-	Evicting      // space is being freed for it
-	Stuck         // nothing can be evicted now
-	Mounting      // like Stuck, but a memory segment is mounting; Put.Last does not end this wait
+	NoWait    Wait = iota
+	Evicting       // space is being freed for it
+	Stuck          // nothing can be evicted now
+	Mounting       // like Stuck, but a memory segment is mounting; Put.Last does not end this wait
+	Contended      // other puts are writing all of its keys (see rivals.go)
 )
 
 // Begin reserves space for the keys, and appends the results of protocol.Begin. If the first key has to wait, it appends nothing and
 // returns the reason. If a later key has to wait, it and the rest get the status Later, because the earlier ones cannot be evicted before
-// they are committed.
+// they are committed. Keys with a rival get Later too, so that their client commits the others before it waits.
 func (c *Catalog) Begin(cl *Client, p *Put, out *codec.Encoder) (wait Wait, round uint64) {
 	h := c.Clients.newHold()
 	h.replace = p.Options.Replace
@@ -44,11 +47,14 @@ func (c *Catalog) Begin(cl *Client, p *Put, out *codec.Encoder) (wait Wait, roun
 		ahead += p.Keys[i].Size
 	}
 	p.prompt = c.prompts.ofPut(cl, p.Keys, ahead)
+	start, patient, contended := len(*out), p.mayAwaitRivals(cl), 0
 	for i := range p.Keys {
 		k, id, status := &p.Keys[i], ref(0), protocol.Later
 		if old, o := c.current(cl.tenant.id, k); o != nil && !h.replace {
 			c.touch(old)
 			round, status = max(round, c.Rounds.show(o)), protocol.Exists
+		} else if patient && c.hasRival(cl.tenant.id, k) {
+			contended++
 		} else if wait == NoWait && len(*out) <= fullResponse {
 			id, status, wait = c.reserve(cl.tenant, k, p, ahead)
 			if wait == Stuck && status == protocol.NoSpace && c.Owners.mountingMemory() {
@@ -57,12 +63,13 @@ func (c *Catalog) Begin(cl *Client, p *Put, out *codec.Encoder) (wait Wait, roun
 			if wait != NoWait && p.prompt != 0 { // the key comes again in another request
 				c.prompts.hint(k.Hash, p.prompt)
 			}
-			switch {
+			switch first := i == contended; {
 			case wait == NoWait:
-			case i == 0 && (!p.Last || wait == Mounting):
+			case first && (!p.Last || wait == Mounting):
+				*out = (*out)[:start]
 				c.Clients.recycle(h)
 				return wait, 0
-			case i > 0 && (!p.Last || wait != Stuck):
+			case !first && (!p.Last || wait != Stuck):
 				status = protocol.Later
 			default:
 				wait = NoWait
@@ -77,14 +84,25 @@ func (c *Catalog) Begin(cl *Client, p *Put, out *codec.Encoder) (wait Wait, roun
 			c.counters.PutsRefused++
 		}
 	}
+	if contended > 0 && contended == len(p.Keys) {
+		*out = (*out)[:start]
+		c.Clients.recycle(h)
+		return Contended, 0
+	}
 	c.evictor.demanded = c.evictor.demanded || h.puts > 0
 	c.evictor.background(2*h.puts + 32)
 	c.Clients.keep(cl, p.Hold, h, h.puts == 0)
 	return NoWait, round
 }
 
-// CountWait counts a put that has to wait for space.
-func (c *Catalog) CountWait() { c.counters.PutsWaited++ }
+// CountWait counts a put that has to wait.
+func (c *Catalog) CountWait(reason Wait) {
+	if reason == Contended {
+		c.counters.PutsContended++
+	} else {
+		c.counters.PutsWaited++
+	}
+}
 
 // reserve returns a new object with its space, or why there is none. ahead is the bytes that the rest of the batch will need.
 func (c *Catalog) reserve(t *tenant, k *Key, p *Put, ahead uint64) (ref, protocol.Status, Wait) {
@@ -113,8 +131,8 @@ func (c *Catalog) reserve(t *tenant, k *Key, p *Put, ahead uint64) (ref, protoco
 	o.join(p.prompt)
 	o.pinTime = cmp.Or(pinTime, uint32(min((c.policy.SoftPinTime+time.Second-1)/time.Second, math.MaxUint32)))
 	short, placed := c.placer.place(id, need, false)
-	evicting := false
-	if !placed && short.segment != nil {
+	evicting := !placed && c.yieldExtras(&c.placer.request, k.Size, false) == afterDrops
+	if !placed && !evicting && short.segment != nil {
 		short.bytes = max(short.bytes, min(ahead, c.evictor.batchBytes()))
 		evicting = c.evictor.makeRoom(short, p.Urgency)
 	}
@@ -122,6 +140,8 @@ func (c *Catalog) reserve(t *tenant, k *Key, p *Put, ahead uint64) (ref, protoco
 		_, placed = c.placer.place(id, k.Size, true)
 	}
 	if placed {
+		o.used = c.now
+		c.insert(id) // so that later puts of the key find it
 		return id, protocol.OK, NoWait
 	}
 	c.freeObject(id)
@@ -202,6 +222,7 @@ func (c *Catalog) Commit(cl *Client, hold uint64, e *Ending) (round uint64) {
 	}
 	replace := h.replace
 	h.objects[e.Position], h.puts = 0, h.puts-1
+	cl.puts--
 	if h.puts == 0 {
 		c.Clients.end(cl, hold)
 	}
@@ -238,7 +259,6 @@ func (c *Catalog) install(id ref, k *Key, e *Ending) uint64 {
 	}
 	o.version = c.ledger.NextVersion()
 	o.round, o.state, o.used = c.Rounds.supersede(o.tenant, k, o.version, how), partial, c.now
-	c.insert(id)
 	c.reuse.notePut(o, c.counts.objects)
 	c.groups.join(&c.index, id)
 	for rid, r := range c.replicasOf(o) {

@@ -126,8 +126,9 @@ func (c *Catalog) adopt(s *segment, p *protocol.Piece) error {
 	}
 	o.wanted, o.onDevices = max(o.wanted, p.Replicas), max(o.onDevices, p.DeviceReplicas)
 	surplus := !s.Disk && !c.Owners.Recovering() && c.census(o, p.Index).live >= int(o.wanted)
+	extra := !s.Disk && c.Owners.Recovering() && c.ordinary(o.replicas, p.Index) >= int(o.wanted)
 	rid, r := c.newReplica(id, p.Index)
-	r.segment, r.checksum = s.number, p.Checksum
+	r.segment, r.checksum, r.extra = s.number, p.Checksum, extra
 	if !s.Disk {
 		r.unit = uint32(p.Offset / space.Align)
 	}
@@ -152,7 +153,7 @@ func (c *Catalog) adopt(s *segment, p *protocol.Piece) error {
 
 func (c *Catalog) findVersion(t *tenant, k *Key, version uint64) (ref, *object) {
 	for id := *c.bucket(k.Hash); id != 0; id = c.objects.At(id).chain {
-		if o := c.objects.At(id); o.version == version && o.state != dead && c.is(o, t.id, k) {
+		if o := c.objects.At(id); o.version == version && o.stored() && c.is(o, t.id, k) {
 			return id, o
 		}
 	}

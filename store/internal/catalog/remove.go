@@ -48,7 +48,7 @@ type Wipe struct {
 func (c *Catalog) NewWipe(tenant string, pattern *regexp.Regexp, keepLeased bool) *Wipe {
 	w := &Wipe{Search: *c.NewSearch(tenant, pattern, 0), keepLeased: keepLeased}
 	w.record = ledger.Wipe{Tenant: tenant, Pattern: pattern, Version: c.ledger.NextVersion()}
-	w.selects = func(o *object) bool { return o.flags&indexed != 0 && o.version < w.record.Version }
+	w.selects = func(o *object) bool { return o.version != 0 && o.flags&indexed != 0 && o.version < w.record.Version }
 	c.ledger.AddWipe(w.record)
 	c.wipes = append(c.wipes, w)
 	return w

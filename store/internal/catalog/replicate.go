@@ -33,6 +33,37 @@ func (c *Catalog) Replicate(tenant string, key []byte, add, drop []string) (done
 			return true, fmt.Errorf("%w: %.300q has no replica in memory", protocol.ErrNoSegment, name)
 		}
 	}
+	done, err = c.addReplicas(id, add, len(drop))
+	if !done || err != nil {
+		return done, err
+	}
+	for rid, r := range c.replicasOf(o) {
+		switch s := c.segmentOf(r); {
+		case r.state != live || s.Disk:
+		case slices.Contains(drop, s.Name):
+			c.drop(rid)
+		case r.extra && slices.Contains(add, s.Name):
+			c.makeOrdinary(rid)
+		}
+	}
+	o.wanted = uint8(min(max(c.coverage(o, live).memory, 1), protocol.MaxReplicas))
+	c.update(id)
+	return true, nil
+}
+
+// addReplicas starts the copies that Replicate lacks, and reports whether there are none. dropped is the number
+// of replicas that Replicate will drop afterwards.
+func (c *Catalog) addReplicas(id ref, add []string, dropped int) (done bool, err error) {
+	o := c.objects.At(id)
+	planned := c.coverage(o, live).memory - dropped
+	for i, name := range add {
+		if !slices.Contains(add[:i], name) && !c.hasReplica(o, name, -1, live) {
+			planned++
+		}
+	}
+	// The copies record the planned number. Otherwise the next master would take them for extras.
+	defer func(wanted uint8) { o.wanted = wanted }(o.wanted)
+	o.wanted = uint8(min(max(planned, int(o.wanted)), protocol.MaxReplicas))
 	done = true
 	for _, name := range add {
 		only, err := c.named([]string{name})
@@ -49,17 +80,7 @@ func (c *Catalog) Replicate(tenant string, key []byte, add, drop []string) (done
 			}
 		}
 	}
-	if !done {
-		return false, nil
-	}
-	for rid, r := range c.replicasOf(o) {
-		if s := c.segmentOf(r); r.state == live && !s.Disk && slices.Contains(drop, s.Name) {
-			c.drop(rid)
-		}
-	}
-	o.wanted = uint8(min(max(c.coverage(o, live).memory, 1), protocol.MaxReplicas))
-	c.update(id)
-	return true, nil
+	return done, nil
 }
 
 // hasReplica reports whether the named client's memory has a replica of a stripe in the given state. A stripe of -1 matches any.

@@ -112,7 +112,7 @@ func (x *Rounds) DropReplaced() {
 				x.current.await(c, c.segmentOf(r).owner)
 			}
 		}
-		c.releaseReader(id)
+		c.releaseReader(id, 0)
 	}
 	x.current.replaced = nil
 }
@@ -187,7 +187,7 @@ func (x *Rounds) supersede(tenant uint16, k *Key, version uint64, how supersedeM
 	c.ledger.NoteChange(k.Hash)
 	for id := *c.bucket(k.Hash); id != 0; id = c.objects.At(id).chain {
 		o := c.objects.At(id)
-		if o.version >= version || !c.is(o, tenant, k) {
+		if o.state == writing || o.version >= version || !c.is(o, tenant, k) {
 			continue
 		}
 		if o.state == complete && (how == pinning || how == replacing && o.pin == info.HardPin) {

@@ -44,6 +44,7 @@ type segment struct {
 	freeing, padding, available uint64
 	incoming                    int
 	quarantine                  []ref
+	extras                      extras
 	granules                    []list        // its live replicas, by address
 	neededUntil                 time.Duration // until this time puts need its free space, so restores avoid it
 

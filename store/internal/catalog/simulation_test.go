@@ -81,7 +81,12 @@ type simPut struct {
 	hold   uint64
 	key    int
 	layout protocol.Layout
+	writer *Client
+	began  time.Duration
 }
+
+// simCounts says how often some rare events have happened.
+type simCounts struct{ refusals, contended, extrasMade, extrasDropped uint64 }
 
 type simulation struct {
 	t       *testing.T
@@ -90,6 +95,8 @@ type simulation struct {
 	records map[string][]byte
 	c       *Catalog
 	client  *Client
+	second  *Client // it only puts
+	seen    *simCounts
 	owners  []*simOwner
 	ids     uint64
 	now     time.Duration
@@ -109,10 +116,10 @@ type simulation struct {
 
 	steps, journalHung int
 	gentle, calm       bool
+	roomy              bool // most objects are small, so that they often get extras
 	purgeStep          int
 	maxTombstones      int               // unless 0, so few that masters go by the logs of keys, which lack the last ones
 	backup             map[string][]byte // of records
-	refusals           int               // of older copies
 	superseded         [simKeys]uint64   // a removal or a put has begun that ends the lower versions
 	owed               map[uint64]uint64 // versions that should reach a disk, and the count of evictions from disks at their puts
 }
@@ -147,12 +154,15 @@ func (s *simulation) stopMaster() {
 		for _, o := range s.owners {
 			s.disconnect(o)
 		}
+		s.seen.extrasMade += s.c.counters.ExtrasMade
+		s.seen.extrasDropped += s.c.counters.ExtrasDropped
 		s.c.Close()
 		s.c = nil
 	}
 }
 
 func (s *simulation) startMaster() {
+	s.seen = cmp.Or(s.seen, new(simCounts))
 	s.stopMaster()
 	l, err := ledger.Load(maps.Clone(s.records))
 	require.NoError(s.t, err)
@@ -163,6 +173,8 @@ func (s *simulation) startMaster() {
 	s.puts, s.leases, s.zombies, s.answers, s.wipe, s.drain = nil, nil, nil, nil, nil, nil
 	s.owed, s.c.Owners.purgeStep = map[uint64]uint64{}, s.purgeStep
 	s.client, err = s.c.Clients.Open("t", "client")
+	require.NoError(s.t, err)
+	s.second, err = s.c.Clients.Open("t", "second")
 	require.NoError(s.t, err)
 }
 
@@ -243,7 +255,7 @@ func (s *simulation) command(o *simOwner) {
 	case protocol.Outdated:
 		require.NotNil(s.t, x.newest, "the newest copy of a disk was refused")
 		x.revision, x.pieces, x.newest = x.newest.revision, x.newest.pieces, nil
-		s.refusals++
+		s.seen.refusals++
 		s.mount(o, x)
 	case protocol.Revise:
 		x.revision = m.Number
@@ -337,124 +349,10 @@ func (s *simulation) answer(round uint64, key int, version uint64) {
 	})
 }
 
-func (s *simulation) begin(n int) {
-	k := simKey(n)
-	k.Size, k.Group = 1+s.random.Uint64N(simMemory>>s.random.IntN(8)), s.random.Uint64N(8)/6*s.random.Uint64N(3)
-	s.ids++
-	p := Put{Hold: s.ids, Keys: []Key{k}, Urgency: Demand + Urgency(s.random.IntN(3)), Options: protocol.PutOptions{
-		DeviceReplicas: uint8(max(s.ids%8, 5) - 5),
-		Replace:        s.random.IntN(2) == 0, Replicas: uint8(s.random.IntN(3)), Pin: []info.Pin{info.HardPin, info.SoftPin, info.KeepPin, info.NoPin, info.NoPin}[s.random.IntN(5)],
-	}}
-	if s.ids%2 == 0 { // a lookup makes it a part of a prompt
-		s.c.Exist(s.client, []Key{simKey((n + 1) % simKeys), simKey(simKeys), k}, true, new(codec.Encoder))
-	}
-	var out codec.Encoder
-	if wait, _ := s.c.Begin(s.client, &p, &out); wait == NoWait && out[0] == uint8(protocol.OK) {
-		put, d := simPut{hold: p.Hold, key: n}, codec.Decoder{Rest: out[1:]}
-		put.layout.Decode(&d, nil)
-		require.True(s.t, d.Complete())
-		s.puts = append(s.puts, put)
-	}
-}
-
-func (s *simulation) commit() {
-	put := s.puts[0]
-	e := Ending{Action: []protocol.Action{protocol.Abort, protocol.Abandon, 9: protocol.Publish}[s.random.IntN(10)], Checksums: make([]uint32, put.layout.Stripes())}
-	k := simKey(put.key)
-	round := s.c.Commit(s.client, put.hold, &e)
-	if _, o := s.c.find(0, &k); e.Action == protocol.Publish && (e.Status == protocol.OK || e.Status == protocol.Exists) {
-		s.answer(round, put.key, o.version)
-		if e.Status == protocol.OK {
-			require.Greater(s.t, o.version, s.superseded[put.key], "a version was given out twice")
-			s.superseded[put.key] = o.version
-			if s.c.copier.writesThrough() {
-				s.owed[o.version] = s.c.counters.DiskEvictions
-			}
-		}
-	}
-	if e.Action == protocol.Abandon {
-		s.zombies = append(s.zombies, put)
-	}
-	s.puts = s.puts[1:]
-}
-
-func (s *simulation) lookup(n int) {
-	var out codec.Encoder
-	var layout protocol.Layout
-	s.ids++
-	if round := s.c.Lookup(s.client, s.ids, []Key{simKey(n)}, &out); out[0] == uint8(protocol.OK) {
-		d := codec.Decoder{Rest: out[1:]}
-		layout.Decode(&d, nil)
-		require.True(s.t, d.Complete())
-		require.GreaterOrEqual(s.t, layout.Version, s.floor[n], "key %d has gone back", n)
-		for _, at := range layout.Locations {
-			require.NotNil(s.t, s.c.Owners.find(at.Segment), "a replica is in a segment that has left")
-		}
-		s.answer(round, n, layout.Version)
-		s.leases, s.shown = append(s.leases, simPut{s.ids, n, layout}), s.shown+1
-	}
-}
-
-// finishWipe takes all steps in one turn.
-func finishWipe(w *Wipe) (round uint64) {
-	for done := false; !done; w.Match() {
-		round, done = w.Step()
-	}
-	return round
-}
-
-func (s *simulation) stepWipe() {
-	if s.wipe == nil {
-		s.wipe = s.c.NewWipe("t", regexp.MustCompile("key-1"), false)
-		for _, n := range []int{1, 10, 11} {
-			s.superseded[n] = s.wipe.record.Version
-		}
-		return
-	}
-	round := finishWipe(s.wipe)
-	for _, n := range []int{1, 10, 11} {
-		s.answer(round, n, s.wipe.record.Version)
-	}
-	s.wipe.End()
-	s.wipe = nil
-}
-
-func (s *simulation) stepClient() {
-	n, name := s.random.IntN(simKeys), s.owners[s.random.IntN(len(s.owners))].name
-	switch draw := s.random.IntN(100); {
-	case s.c.Owners.Recovering():
-	case draw < 20:
-		s.keepLeased(func() { s.begin(n) })
-		s.auditSpace()
-	case draw < 45 && len(s.puts) > 0:
-		s.commit()
-	case draw < 70 && len(s.leases) > 0:
-		s.c.Clients.end(s.client, s.leases[0].hold)
-		s.leases = s.leases[1:]
-	case draw < 90:
-		s.lookup(n)
-	case draw < 94:
-		before := s.c.ledger.Stamp()
-		s.superseded[n] = before + 1
-		s.answer(s.c.Remove(s.client, []Key{simKey(n)}, false, new(codec.Encoder)), n, before+1)
-	case draw < 95:
-		s.stepWipe()
-	case draw < 97:
-		_, _ = s.c.Replicate("t", simKey(n).Bytes, []string{name}, []string{s.owners[0].name}[:draw%2])
-	case s.drain == nil && draw == 97:
-		s.drain, _ = s.c.NewDrain([]string{name}, DrainOptions{SpaceWait: time.Duration(n%3) * time.Second, Leaving: n%2 == 0})
-	case s.drain != nil:
-		if done, _ := s.drain.Step(); done || draw == 99 {
-			s.drain.close(-1) // as if their owner had restarted
-			s.drain = nil
-		}
-	}
-}
-
 func (s *simulation) step(active bool) {
 	s.now, s.steps = s.now+time.Millisecond, s.steps+1
 	s.c.Advance(s.now)
-	s.client.heard = s.now
+	s.client.heard, s.second.heard = s.now, s.now
 	switch draw, o := s.random.IntN(1000), s.owners[s.random.IntN(len(s.owners))]; {
 	case draw < 8 && active:
 		s.fault()
@@ -476,6 +374,7 @@ func (s *simulation) step(active bool) {
 func (s *simulation) audit() {
 	s.auditWatch()
 	s.auditSpace()
+	s.auditExtras()
 	c := s.c
 	type sums struct {
 		bytes, pinned, disk uint64
@@ -501,10 +400,10 @@ func (s *simulation) audit() {
 				}
 			} else if !c.segmentOf(r).Disk {
 				x.bytes += space.Round(bytes)
-				if r.state <= live {
+				if r.state <= live && !r.extra {
 					used += bytes
 				}
-				if r.state == live && o.pin == info.HardPin {
+				if r.state == live && o.pin == info.HardPin && !r.extra {
 					x.pinned += space.Round(bytes)
 				}
 			}
@@ -521,13 +420,13 @@ func (s *simulation) audit() {
 	require.Equal(s.t, []any{objects, degradedObjects, used}, []any{c.counts.objects, c.counts.degraded, c.tenants[0].used})
 }
 
-// simulate returns how many older copies the masters have refused.
-func simulate(t *testing.T, seed uint64) (refusals int) {
+// simulate runs one simulation, and adds its events to seen.
+func simulate(t *testing.T, seed uint64, seen *simCounts) {
 	s := &simulation{t: t, random: rand.New(rand.NewPCG(seed, 0)), records: map[string][]byte{}, policy: Policy{
 		ClientTTL: 300 * time.Millisecond, LeaseTime: time.Second, SoftPinTime: time.Second, HighWatermark: 0.8, EvictionRatio: 0.1,
 		MaxObjects: simKeys - int64(seed%4), PromoteAfter: 2, OffloadOnEvict: seed%3 == 0,
 	}}
-	s.gentle = seed%2 == 1
+	s.seen, s.gentle, s.roomy = seen, seed%2 == 1, seed%5 >= 3
 	if s.gentle { // an owner is slow for a while before it is away
 		s.policy.ClientTTL = 3 * time.Second
 	}
@@ -564,6 +463,7 @@ func simulate(t *testing.T, seed uint64) (refusals int) {
 	}
 
 	s.c.Clients.Heartbeat(s.client, s.ids, nil)
+	s.c.Clients.Heartbeat(s.second, s.ids, nil)
 	s.leases = nil
 	finishWipe(s.c.NewWipe("t", regexp.MustCompile(""), false))
 	empty := func() bool {
@@ -581,19 +481,20 @@ func simulate(t *testing.T, seed uint64) (refusals int) {
 		require.Less(t, n, 50_000, "something is never freed: %+v", s.c.counts)
 	}
 	s.audit()
-	return s.refusals
+	require.Empty(t, s.c.late)
 }
 
 func TestSimulation(t *testing.T) {
 	long.Slow(t)
-	refusals, simulations := 0, 50
+	seen, simulations := new(simCounts), 80
 	if long.Enabled {
 		simulations = 3000
 	}
 	for seed := range uint64(simulations) {
-		if !t.Run(fmt.Sprint(seed), func(t *testing.T) { refusals += simulate(t, seed) }) {
+		if !t.Run(fmt.Sprint(seed), func(t *testing.T) { simulate(t, seed, seen) }) {
 			break
 		}
 	}
-	t.Logf("%d older copies were refused", refusals)
+	t.Logf("%+v", *seen)
+	require.Positive(t, min(seen.contended, seen.extrasMade, seen.extrasDropped))
 }

@@ -72,6 +72,8 @@ func poolMetrics(out samples, p *info.Pool) {
 	out.gauge("serry_store_pinned_objects", "Objects by pin: soft or hard.", p.SoftPinned, "pin", "soft")
 	out.gauge("serry_store_pinned_objects", "Objects by pin: soft or hard.", p.HardPinned, "pin", "hard")
 	out.gauge("serry_store_under_replicated_objects", "Objects in memory or on block devices with fewer replicas than were asked for.", p.UnderReplicated)
+	out.gauge("serry_store_extra_replicas", "Copies that hot objects have beyond those asked for.", p.ExtraReplicas)
+	out.gauge("serry_store_extra_bytes", "Memory that extra replicas take.", p.ExtraBytes)
 	out.gauge("serry_store_tombstones", "Removals that are recorded for segments that are away.", p.Tombstones)
 	out.gauge("serry_store_index_bytes", "Memory of the master's index.", p.IndexBytes)
 	out.gauge("serry_store_state_writable", "0 while writes of the master's state fail, or one has taken over 3 s.", one(p.StateError == ""))
@@ -82,6 +84,7 @@ func poolMetrics(out samples, p *info.Pool) {
 	out.counter("serry_store_put_bytes_total", "Bytes of completed puts.", c.PutBytes)
 	out.counter("serry_store_puts_refused_total", "Puts refused for lack of space or quota.", c.PutsRefused)
 	out.counter("serry_store_puts_waited_total", "Put calls that waited for space.", c.PutsWaited)
+	out.counter("serry_store_puts_contended_total", "Put calls that waited for another put of their keys.", c.PutsContended)
 	out.counter("serry_store_puts_fenced_total", "Puts that their writers abandoned.", c.PutsFenced)
 	for result, n := range map[string]uint64{"memory": c.MemoryHits, "disk": c.DiskHits, "miss": c.Misses} {
 		out.counter("serry_store_gets_total", "Lookups for a read, by result: memory, disk or miss.", n, "result", result)
@@ -95,6 +98,8 @@ func poolMetrics(out samples, p *info.Pool) {
 		out.counter("serry_store_evictions_total", "Evicted objects, by tier: memory or disk.", n, "tier", tier)
 	}
 	out.counter("serry_store_replica_evictions_total", "Objects that lost a replica to a full segment, and kept another.", c.ReplicaEvictions)
+	out.counter("serry_store_extras_made_total", "Extra replicas made for hot objects.", c.ExtrasMade)
+	out.counter("serry_store_extras_dropped_total", "Extra replicas that gave their room away.", c.ExtrasDropped)
 	out.counter("serry_store_evicted_bytes_total", "Bytes evicted from memory.", c.EvictedBytes)
 	for reason, n := range map[string]uint64{"offload": c.Offloads, "promotion": c.Promotions, "restore": c.Restores} {
 		out.counter("serry_store_stripe_copies_total",

@@ -18,10 +18,10 @@ var Guards = []Mutation{
 `,
 	},
 	{
-		Name: "an object is evicted while it is read", Property: "store leases", File: "store/internal/catalog/evictor.go",
+		Name: "an object is evicted while it is read", Property: "store leases", File: "store/internal/catalog/leases.go",
 		Test: "store/internal/catalog TestLeasedObjectIsNotEvicted",
-		Old:  "return o.readers > 0 ||",
-		New:  `return o.readers > 0 && !broken.Is("an object is evicted while it is read") ||`,
+		Old:  "bool { return o.readers > 0 }",
+		New:  `bool { return o.readers > 0 && !broken.Is("an object is evicted while it is read") }`,
 	},
 	{
 		Name: "weights from storage are not compared", Property: "identical output", File: "ep/elastic/worker.go",
