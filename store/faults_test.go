@@ -244,11 +244,15 @@ func injectFaults(t *testing.T, c *cluster, total int) {
 		}
 	}()
 	var windows [][2]int64
+	hot := 0 // the number of faults that met extra replicas
 	for n := range total {
 		if n%len(kinds) == 0 {
 			rand.Shuffle(len(kinds), reflect.Swapper(kinds))
 		}
 		dwell()
+		if s, err := c.observer.Status(ctx); err == nil && s.ExtraReplicas > 0 {
+			hot++
+		}
 		what, began := kinds[n%len(kinds)], harness.Mono()
 		t.Logf("fault %d of %d, at %d: %s", n+1, total, began, what)
 		faults[what](rand.IntN(3))
@@ -266,7 +270,8 @@ func injectFaults(t *testing.T, c *cluster, total int) {
 	for _, e := range events {
 		counts[e.Verb+" "+e.Outcome]++
 	}
-	t.Logf("%d faults, %d operations: %v", len(windows), len(events), counts)
+	t.Logf("%d faults, %d with extra replicas, %d operations: %v", len(windows), hot, len(events), counts)
+	require.True(t, hot > 0 || total < 100, "no object was hot")
 	require.Positive(t, counts["get ok"])
 	for _, key := range violations(t, events, windows) {
 		history := slices.DeleteFunc(slices.Clone(events), func(e event) bool { return e.Key != key })

@@ -26,6 +26,11 @@ var faultCount = flag.Int("fault-count", 500, "how many faults TestHistoriesUnde
 func TestHistoriesUnderManyFaults(t *testing.T) {
 	long.Only(t)
 	checkUnderFaults(t, *faultCount, true)
+	t.Run("encrypted", func(t *testing.T) {
+		t.Setenv("SERRY_SECRET", "uJ3x0Qm8vT5kLw2ZrN7cYb4HsE9aGd6F")
+		t.Setenv("SERRY_ENCRYPT", "on")
+		injectFaults(t, newCluster(t, true, false), *faultCount)
+	})
 }
 
 // Nothing is evicted ahead of need here, so whatever is not filled with values is lost to fragmentation.

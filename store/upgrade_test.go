@@ -23,7 +23,7 @@ import (
 )
 
 // previousRelease is the commit with which this one must work together.
-const previousRelease = "2064564a"
+const previousRelease = "4906f2c9"
 
 // release has the programs of one source tree: the command, this package's tests, and testdata/engine.
 type release struct{ name, serry, tests, engine string }

@@ -98,6 +98,22 @@ func drawEvents(id int) (events []event) {
 	return events
 }
 
+// getInCrowd makes objects hot, and reads them late, through leases that may name extras which have yielded since.
+func getInCrowd(c *store.Client, items []store.Item) {
+	crowd := slices.Repeat(items, 20)
+	_ = c.Lease(ctx, crowd)
+	time.Sleep(rand.N(5 * time.Millisecond))
+	_ = c.Lease(ctx, items)
+	for _, item := range crowd {
+		item.Lease.Release()
+	}
+	time.Sleep(rand.N(10 * time.Millisecond))
+	_ = c.GetBatch(ctx, items)
+	for _, item := range items {
+		item.Lease.Release()
+	}
+}
+
 func perform(c *store.Client, events []event) {
 	items := make([]store.Item, len(events))
 	for i, e := range events {
@@ -115,7 +131,11 @@ func perform(c *store.Client, events []event) {
 		options.Replace = verb == "upsert"
 		_ = c.PutBatch(ctx, items, options)
 	case "get":
-		_ = c.GetBatch(ctx, items)
+		if rand.IntN(16) == 0 {
+			getInCrowd(c, items)
+		} else {
+			_ = c.GetBatch(ctx, items)
+		}
 	case "range": // of the value's number
 		for i := range items {
 			items[i].Buffers, items[i].Offsets = [][]byte{make([]byte, 3), make([]byte, 5)}, []int64{5, 0}
