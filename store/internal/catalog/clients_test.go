@@ -30,13 +30,16 @@ func (s *simulation) begin(n int) {
 	}
 	var out codec.Encoder
 	writer := []*Client{s.client, s.second}[s.random.IntN(2)]
+	committed, _ := s.c.find(0, &k)
 	wait, round := s.c.Begin(writer, &p, &out)
-	s.auditWait(writer, &p, n, wait)
 	if wait == NoWait && out[0] == uint8(protocol.Exists) {
-		_, o := s.c.find(0, &k)
-		require.NotNil(s.t, o, "key %d was said to exist before its commit", n)
-		s.answer(round, n, o.version)
+		require.NotZero(s.t, committed, "key %d was said to exist before its commit", n)
+		if _, o := s.c.find(0, &k); o != nil { // Begin ends with an eviction in the background
+			s.answer(round, n, o.version)
+		}
+		return
 	}
+	s.auditWait(writer, &p, n, wait)
 	if wait == NoWait && out[0] == uint8(protocol.OK) {
 		put, d := simPut{hold: p.Hold, key: n, writer: writer, began: s.now}, codec.Decoder{Rest: out[1:]}
 		put.layout.Decode(&d, nil)
@@ -102,13 +105,12 @@ func (s *simulation) crowd(n int) {
 	require.True(s.t, promoting || c.counters.Evictions == evictions, "an extra has evicted an object")
 }
 
-// auditWait checks that a put of one key waits for another exactly when it may.
+// auditWait checks that a put of one key, which has not found a value, waits for another exactly when it may.
 func (s *simulation) auditWait(writer *Client, p *Put, key int, wait Wait) {
 	holding := slices.ContainsFunc(s.puts, func(put simPut) bool { return put.writer == writer })
 	rival := slices.ContainsFunc(s.puts, func(put simPut) bool { return put.key == key && s.now-put.began < RivalTime })
-	_, stored := s.c.find(0, &p.Keys[0])
 	mayWait := !p.Options.Replace && !holding
-	require.Equal(s.t, mayWait && rival && stored == nil, wait == Contended)
+	require.Equal(s.t, mayWait && rival, wait == Contended)
 	if wait == Contended {
 		require.True(s.t, s.c.AwaitsRival(writer, p))
 		s.seen.contended++

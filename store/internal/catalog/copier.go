@@ -352,6 +352,11 @@ func (x *copier) fetch(id ref, stripe uint32, s *segment, extra bool) outcome {
 			m.Sources, r.checksum = append(m.Sources, c.location(source)), source.checksum
 		}
 	}
+	if extra && len(m.Sources) > 1 {
+		// The owner reads the first of the nearest. All sources are busy, so a prompt's blocks take them in turn.
+		first := (o.version + uint64(stripe)) % uint64(len(m.Sources))
+		m.Sources[0], m.Sources[first] = m.Sources[first], m.Sources[0]
+	}
 	m.Piece = c.piece(o, r)
 	c.Owners.send(s.owner, m)
 	o.readers++

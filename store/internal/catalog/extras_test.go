@@ -1,6 +1,7 @@
 package catalog
 
 import (
+	"maps"
 	"slices"
 	"testing"
 	"time"
@@ -151,6 +152,20 @@ func TestExtrasGoToTheLeastBusyOwner(t *testing.T) {
 	b.read(b.save(4), 2)
 	b.read(b.hot, hotReaders+getsPerCopy)
 	require.Equal(t, []string{"A:1", "D:1"}, b.holders(b.hot))
+}
+
+// A copy from one source would get a share of one crowded link, while each reader gets a share of all.
+func TestExtrasAreCopiedFromAllReplicas(t *testing.T) {
+	b := newHotBed(t, Policy{}, protocol.PutOptions{Replicas: 2})
+	b.paused = true
+	b.read(b.hot, 2*hotReaders+getsPerCopy)
+	blocks := map[uint32]int{} // by their first source
+	for _, o := range b.owners {
+		for _, m := range o.fetches {
+			blocks[m.Sources[0].Segment]++
+		}
+	}
+	require.Equal(t, []int{2, 2}, slices.Collect(maps.Values(blocks)))
 }
 
 func TestExtrasSurviveLossesAndRestarts(t *testing.T) {

@@ -21,9 +21,15 @@ func (s *simulation) current(lease simPut) *object {
 	return nil
 }
 
+// lost reports whether the object of a lease has been removed or lost. If a lost one returns with its owner, it
+// is a new object, which has no lease.
+func (s *simulation) lost(lease simPut) bool {
+	return s.current(lease) != s.c.objects.At(s.client.holds[lease.hold].objects[0])
+}
+
 // keepLeased runs a call that may evict. Unless a segment leaves, all leased objects must stay.
 func (s *simulation) keepLeased(call func()) {
-	before := slices.DeleteFunc(slices.Clone(s.leases), func(l simPut) bool { return s.current(l) == nil })
+	before := slices.DeleteFunc(slices.Clone(s.leases), s.lost)
 	leaving, mounted := len(s.c.Owners.leaving), len(s.c.Owners.mounted)
 	call()
 	if leaving > 0 || len(s.c.Owners.mounted) != mounted {

@@ -135,6 +135,9 @@ func (c *Catalog) adopt(s *segment, p *protocol.Piece) error {
 	if stale || surplus {
 		s.report.countDrop(removed, stale)
 		c.drop(rid)
+		if !stale { // the piece may have raised the wanted number, which an extra then fills
+			c.classify(id, o)
+		}
 		return nil
 	}
 	s.report.unsorted, s.report.last = s.report.unsorted || p.Version < s.report.last, p.Version

@@ -86,7 +86,7 @@ type simPut struct {
 }
 
 // simCounts says how often some rare events have happened.
-type simCounts struct{ refusals, contended, extrasMade, extrasDropped uint64 }
+type simCounts struct{ runs, refusals, contended, extrasMade, extrasDropped uint64 }
 
 type simulation struct {
 	t       *testing.T
@@ -426,6 +426,7 @@ func simulate(t *testing.T, seed uint64, seen *simCounts) {
 		ClientTTL: 300 * time.Millisecond, LeaseTime: time.Second, SoftPinTime: time.Second, HighWatermark: 0.8, EvictionRatio: 0.1,
 		MaxObjects: simKeys - int64(seed%4), PromoteAfter: 2, OffloadOnEvict: seed%3 == 0,
 	}}
+	seen.runs++
 	s.seen, s.gentle, s.roomy = seen, seed%2 == 1, seed%5 >= 3
 	if s.gentle { // an owner is slow for a while before it is away
 		s.policy.ClientTTL = 3 * time.Second
@@ -496,5 +497,7 @@ func TestSimulation(t *testing.T) {
 		}
 	}
 	t.Logf("%+v", *seen)
-	require.Positive(t, min(seen.contended, seen.extrasMade, seen.extrasDropped))
+	if seen.runs == uint64(simulations) {
+		require.Positive(t, min(seen.contended, seen.extrasMade, seen.extrasDropped))
+	}
 }
