@@ -31,10 +31,13 @@ def tokens(seed, count):
 
 
 class Pool(contextlib.ExitStack):
-    """A master, with its owners in this process. It begins with one owner, which engines need to start."""
+    """A master, with its owners in this process. It begins with one owner."""
+
+    def __init__(self):
+        super().__init__()
+        self.address, self._web = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
 
     def start(self, folder):
-        self.address, self._web = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
         flags = f"--listen={self.address}", f"--http={self._web}", f"--dir={folder}/master"
         command = [sys.executable, "-m", "_serry_command", "master", *flags, "--lease-time=100ms"]
         self.callback(self.enter_context(subprocess.Popen(command)).kill)

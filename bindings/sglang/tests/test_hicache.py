@@ -60,11 +60,14 @@ def from_the_store(server, prompt):
 
 class Fleet(Pool):
     def start(self, folder):
+        self.prepare(folder)
+        return super().start(folder)
+
+    def prepare(self, folder):
         if not os.path.exists("/usr/include/openssl/sha.h"):  # for SGLang's extension that hashes pages
             missing("OpenSSL's headers are missing: install libssl-dev")
         self.folder = folder
         self.model = copy_model("sglang", folder, EXAMPLE / "make_model.py") / "llama"
-        return super().start(folder)
 
     def serve(self, name, model=None, *flags):
         env = environment() | {"MOONCAKE_MASTER": self.address, "MOONCAKE_GLOBAL_SEGMENT_SIZE": "0"}
@@ -182,3 +185,28 @@ def test_a_tag_of_the_user_keeps_sglangs_keys(fleet):
             assert from_the_store(tagged, prompt)[1] == 20 * PAGE
             update(tagged, fleet.tuned(f"after-{tag}", 2))
             assert from_the_store(tagged, prompt)[1] == 0
+
+
+def test_an_instance_starts_without_the_master(tmp_path):
+    prompt = tokens("late", 20 * PAGE + 1)
+    with Fleet() as fleet:
+        fleet.prepare(tmp_path)
+        server = fleet.enter_context(fleet.serve("late")).wait()
+        wanted, cached = from_the_store(server, prompt)
+        assert cached == 0 and server.logged("starting without the store")
+        Pool.start(fleet, tmp_path)
+        until(lambda: server.logged("the store is in use now"), server.tail, 300)
+        generate(server, prompt)
+        fleet.await_blocks(hashes(prompt), KEYS)
+        assert from_the_store(server, prompt) == (wanted, 20 * PAGE)
+
+
+def test_an_instance_starts_with_an_empty_pool(tmp_path):
+    with Fleet() as fleet:
+        fleet.start(tmp_path)._owners[0].close()
+        server = fleet.enter_context(fleet.serve("early")).wait()
+        assert server.logged("the store takes no objects yet")
+        fleet.renew(1 << 30)
+        generate(server, prompt := tokens("early", 20 * PAGE + 1))
+        fleet.await_blocks(hashes(prompt), KEYS)
+        assert from_the_store(server, prompt)[1] == 20 * PAGE

@@ -51,6 +51,9 @@ class Server:
         with direct.open(f"{self.url}/health", timeout=PATIENCE) as answer:
             return answer.headers.get("X-Serry-Store", "")
 
+    def logged(self, text):
+        return text in self.log.read_text(errors="replace")
+
     def kill(self):
         os.killpg(self.group, signal.SIGKILL)
 
@@ -59,8 +62,12 @@ class Pool(contextlib.ExitStack):
     """A master and one store, and everything that is started beside them."""
 
     def start(self, folder):
-        self.folder, master, metrics = folder, f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
-        self.status = f"127.0.0.1:{free_port()}"
+        self.configure(folder)
+        return self.start_store()
+
+    def configure(self, folder):
+        master = f"127.0.0.1:{free_port()}"
+        self.folder, self.master, self.status = folder, master, f"127.0.0.1:{free_port()}"
         config = {"mode": "standalone-store", "master_server_address": master, "metadata_server": "P2PHANDSHAKE", "protocol": "tcp"}
         (folder / "mooncake.json").write_text(json.dumps(config | {"global_segment_size": 0, "local_buffer_size": "64MB"}))
         self.variables = self.enter_context(pytest.MonkeyPatch.context())
@@ -68,6 +75,9 @@ class Pool(contextlib.ExitStack):
         self.variables.setenv("VLLM_SERVER_DEV_MODE", "1")
         self.variables.setenv("VLLM_CPU_CI_ENV", "1")
         self.variables.delenv("SERRY_ADMIN_TOKEN", raising=False)
+
+    def start_store(self):
+        folder, master, metrics = self.folder, self.master, f"127.0.0.1:{free_port()}"
         self.serry("master", f"--listen={master}", f"--http={self.status}", f"--dir={folder}/master")
         log = self.serry(
             "store", "serve", f"--master={master}", "--listen=127.0.0.1", "--memory=512MiB", f"--metrics={metrics}", "--timeout=2m"
@@ -84,13 +94,13 @@ class Pool(contextlib.ExitStack):
         self.callback(process.kill)
         return log
 
-    def servers(self, **named):
+    def servers(self, paths=(), /, **named):
         """Starts servers together. Each has its model, its cores, its connector or None, and further flags."""
 
         def start(name):
             model, cores, connector, *flags = named[name]
             flags += ["--kv-transfer-config", json.dumps(connector)] if connector else []
-            server = plain_server(self.folder / name, model, [*FLAGS, *flags], cores, MOONCAKE, forked=False)
+            server = plain_server(self.folder / name, model, [*FLAGS, *flags], cores, [*MOONCAKE, *paths], forked=False)
             return Server(*self.enter_context(server))
 
         with ThreadPoolExecutor(len(named)) as pool:

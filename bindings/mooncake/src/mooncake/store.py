@@ -14,15 +14,17 @@ them. The master and all clients must be serry's. See docs/reference/mooncake-ap
 from __future__ import annotations
 
 import contextlib
+import functools
 import mmap
 import threading
+import time
 from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
 from _serry_plugin import variables
 
 from . import _variables
-from ._store import codes, disks, layout, mounts, replicas, shards, web
+from ._store import codes, disks, late, layout, mounts, replicas, shards, web
 from ._store.client import Client, Key, open_native, word
 from ._store.layout import ParallelAxis, ReadTarget, TensorParallelism
 from ._store.memory import (
@@ -91,8 +93,11 @@ _MEMBERS = {**ObjectDataType.__members__, **ReplicaStatus.__members__, **TaskTyp
 globals().update(_MEMBERS)
 __all__ += list(_MEMBERS)
 
+_serry_joining_late = late.allowed  # the engines' plugins use it, also those of other releases
+
 _DICT_SIZE = 16 << 20  # the default of both sizes in setup(dict)
 _DEFAULT_MASTER = "127.0.0.1:50051"
+_SET_UP_TWICE = "setup was called twice; call close first, or create another store"
 # The keys of setup(dict) that are ignored with a warning, and why.
 _IGNORED_KEYS = {
     "ipc_socket_path": "dummy clients find the pool through the --port of a mooncake_client",
@@ -138,6 +143,7 @@ class MooncakeDistributedStore(TensorCalls):
     def __init__(self) -> None:
         self._lifecycle = threading.Lock()
         self._cleanup = contextlib.ExitStack()
+        self._late, self._serry_started_late = late.LateJoin(), False  # the plugins read the latter
         self._start(Client(), {})
 
     def _start(self, client: Client, mapped: dict[str, mmap.mmap | None]) -> None:
@@ -172,11 +178,30 @@ class MooncakeDistributedStore(TensorCalls):
         for key, why in _IGNORED_KEYS.items():
             if str(values[0].get(key) or "").strip().lower() not in ("", "false", "auto"):
                 _variables.warn_once(f"the setting {key}", why)
-        if (code := self._setup(config, None, embedded)) == 0:
-            self._may_prefetch = may_prefetch
-        return code
+        return self._setup(config, None, embedded, may_prefetch=may_prefetch)
 
-    def _setup(self, config: MooncakeConfig, engine: InnerTransferEngine | None, embedded: bool, **extra: Any) -> int:
+    def _setup(self, *settings: Any, **extra: Any) -> int:
+        """Is _join, which an engine's plugin may allow to go on in the background."""
+        if self._late.joining:
+            return codes.failed(_SET_UP_TWICE)
+        attempt, began = functools.partial(self._join, self._late.abandoned, *settings, **extra), time.monotonic()
+        code = attempt()
+        self._serry_started_late = late.applies(code, time.monotonic() - began)
+        if not self._serry_started_late:
+            return code
+        self._client.await_master()
+        self._late.start(attempt, super().register_buffer)
+        return 0
+
+    def _join(
+        self,
+        abandoned: threading.Event,
+        config: MooncakeConfig,
+        engine: InnerTransferEngine | None,
+        embedded: bool,
+        may_prefetch: bool = True,
+        **extra: Any,
+    ) -> int:
         if not config.local_hostname.strip() or not (embedded or config.master_server_address.strip()):
             return codes.failed("setup needs a local_hostname and a master_server_addr")
         _variables.warn_of_ignored()
@@ -188,14 +213,16 @@ class MooncakeDistributedStore(TensorCalls):
             "memory": 0 if huge else config.global_segment_size, **extra,
         }  # fmt: skip
         with self._lifecycle, contextlib.ExitStack() as cleanup:
+            if abandoned.is_set():
+                return codes.RPC_FAIL
             if self._client.handle:
-                return codes.failed("setup was called twice; call close first, or create another store")
+                return codes.failed(_SET_UP_TWICE)
             try:
                 claims = disks.claim_disks(config.ssd_offload_path, cleanup) if config.enable_ssd_offload else []
             except (OSError, ValueError) as err:
                 return codes.failed(f"cannot offload to an SSD: {err}; check ssd_offload_path and the MOONCAKE_OFFLOAD_ variables")
             native["disks"] = [{"path": str(claim.directory), "bytes": claim.limit, "bad": not claim.lock} for claim in claims]
-            handle = open_native(native, engine.handle if engine else 0)
+            handle = open_native(native, engine.handle if engine else 0, abandoned)
             if handle < 0:
                 return handle
             mapped: dict[str, mmap.mmap | None] = {}
@@ -206,7 +233,7 @@ class MooncakeDistributedStore(TensorCalls):
             if huge and (code := self._mounts.mount_first(huge, config.global_segment_size)):
                 self._start(Client(), {})
                 return code
-            state = client.control("describe")[1]
+            state, self._may_prefetch = client.control("describe")[1], may_prefetch
             self._hostname, self._local_buffer_size = state["name"], config.local_buffer_size
             if config.enable_client_http_server:
                 try:
@@ -228,7 +255,8 @@ class MooncakeDistributedStore(TensorCalls):
             return codes.failed("mooncake_client does not pass on a master address that has a password; set MOONCAKE_MASTER")
         config = MooncakeConfig(pool["hostname"], "", 0, word(local_buffer_size), pool["protocol"], pool["devices"], master)
         config.tenant_id = pool["tenant"]
-        code = self._setup(config, None, False, preferred=[pool["segment"]], cluster=pool["cluster"])
+        # It never joins late, because that would drop the memory that alloc_from_mem_pool has given out.
+        code = self._join(threading.Event(), config, None, False, preferred=[pool["segment"]], cluster=pool["cluster"])
         if code == 0:
             self._hostname, self._mem_pool = pool["segment"], []
         return code
@@ -248,7 +276,10 @@ class MooncakeDistributedStore(TensorCalls):
 
     def _close(self) -> int:
         """Closes the store, and returns a negative code if hard pins were lost."""
+        if self._late.joining:
+            self._late.abandoned.set()
         with self._lifecycle:
+            self._late = late.LateJoin()
             self._cleanup.close()
             code = self._client.close_code
             self._start(Client(), {})
@@ -256,7 +287,7 @@ class MooncakeDistributedStore(TensorCalls):
 
     def health_check(self) -> int:
         """Returns 0, 1 if the store is not set up, or 2 if the master does not answer."""
-        return web.health(self._client)
+        return 2 if self._late.joining else web.health(self._client)
 
     def get_hostname(self) -> str:
         """Returns the name of this client's memory, for preferred_segment and for tasks."""
@@ -281,10 +312,14 @@ class MooncakeDistributedStore(TensorCalls):
     def register_buffer(self, buffer_ptr: int, size: int) -> int:
         """Saves system calls, and a copy over RDMA. Returns 0, or -600 if the range is not memory or overlaps a registered one.
         Memory of alloc_from_mem_pool is registered until close, so for it this call and unregister_buffer do nothing."""
-        return 0 if word(size) and self._in_mem_pool(buffer_ptr, size) else super().register_buffer(buffer_ptr, size)
+        if word(size) and (self._in_mem_pool(buffer_ptr, size) or self._late.defer(word(buffer_ptr), size)):
+            return 0
+        return super().register_buffer(buffer_ptr, size)
 
     def unregister_buffer(self, buffer_ptr: int) -> int:
-        return 0 if self._in_mem_pool(buffer_ptr, 1) else super().unregister_buffer(buffer_ptr)
+        if self._in_mem_pool(buffer_ptr, 1) or self._late.defer(word(buffer_ptr), 0):
+            return 0
+        return super().unregister_buffer(buffer_ptr)
 
     # ---- segments. During a grace period the objects of a segment are moved to others, and the call waits for that. ----
 

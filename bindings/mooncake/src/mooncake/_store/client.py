@@ -98,7 +98,11 @@ def _not_set_up(*_: object) -> int:
     return codes.failed("the store is not set up: call setup first, and check that it returns 0")
 
 
-def open_native(settings: dict[str, Any], engine: int) -> int:
+def _master_away(*_: object) -> int:
+    return codes.RPC_FAIL
+
+
+def open_native(settings: dict[str, Any], engine: int, abandoned: threading.Event) -> int:
     """Returns the handle of a new client, or a negative code. It waits on another thread, so that this one can handle Ctrl-C."""
     library, opened = _library.load(), Future[int]()
 
@@ -112,7 +116,8 @@ def open_native(settings: dict[str, Any], engine: int) -> int:
     threading.Thread(target=run, name="mooncake.store setup", daemon=True).start()
     try:
         while not wait([opened], 0.1).done:  # a signal that another thread receives does not end a wait
-            pass
+            if abandoned.is_set() and opened.cancel():
+                return codes.RPC_FAIL
     except BaseException:
         if not opened.cancel():
             library.serry_mooncake_store_close(max(opened.result(), 0))
@@ -137,6 +142,10 @@ class Client:
             self.one, self._batch = library.serry_mooncake_store_one, library.serry_mooncake_store_batch
             self._keys = library.serry_mooncake_store_keys
             self.close = weakref.finalize(self, _close, library, handle, keep)
+
+    def await_master(self) -> None:
+        """Makes a client without a handle fail as one whose master is away, without a line in the log for each call."""
+        self.one = self._batch = self._keys = _master_away
 
     def close_and_note(self) -> None:
         """Closes the client, and keeps the result in close_code."""
@@ -212,7 +221,7 @@ class Client:
     def control(self, call: str, key: Key = b"", **arguments: object) -> tuple[int, Any]:
         """Runs a rare call, and returns its code with its value or the text of its error."""
         if not self.handle:
-            return _not_set_up(), "the store is not set up"
+            return self.one(), "the store is not set up"
         library = _library.load()
         request = json.dumps({"call": call, "key": base64.b64encode(encode(key)).decode(), **arguments})
         if not (answer := library.serry_mooncake_store_control(self.handle, request.encode())):

@@ -55,4 +55,14 @@ STORE_PROMPTS = Feature(
     _STORE_PROMPTS_HOOKS,
 )
 
-FEATURES = (STORE_KEYS, STORE_PROMPTS)
+STORE_START = Feature(
+    "store_start",
+    "The instance cannot start while the store's master is away",
+    {"sglang.srt.mem_cache.storage.mooncake_store.mooncake_store": "start.patch_store"},
+    (
+        Hook(_STORE, "MooncakeStore.__init__", uses="store setup warmup"),
+        Hook(_STORE, "MooncakeStore.warmup", "self", "store put"),
+    ),
+)
+
+FEATURES = (STORE_KEYS, STORE_PROMPTS, STORE_START)

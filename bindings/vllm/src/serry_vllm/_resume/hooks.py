@@ -109,6 +109,26 @@ STORE_PROMPTS = Feature(
     (),
 )
 
+STORE_START = Feature(
+    "store_start",
+    "The instance cannot start while the store's master is away",
+    {
+        "vllm.distributed.kv_transfer.kv_connector.v1.mooncake.store.worker": "connectors.patch_store_worker",
+        "vllm.distributed.kv_transfer.kv_connector.v1.mooncake_store.worker": "connectors.patch_store_worker",
+    },
+    (),
+)
+
+CONNECTOR_EVENTS = Feature(
+    "connector_events",
+    "With KV events, a store inside a MultiConnector leaks memory for each block that it saves",
+    {"vllm.distributed.kv_transfer.kv_connector.v1.multi_connector": "connectors.patch_multi_connector"},
+    (
+        Hook(f"{_CONNECTORS}/multi_connector.py", "MultiConnector.__init__", uses="_connectors"),
+        Hook(f"{_CONNECTORS}/base.py", "KVConnectorBase_V1.get_kv_connector_kv_cache_events", "self"),
+    ),
+)
+
 _CONNECTOR_METRICS_HOOKS = (
     Hook(f"{_CONNECTORS}/multi_connector.py", "MultiKVConnectorPromMetrics.observe", "self transfer_stats_data", "_prom_metrics"),
 )
@@ -245,6 +265,8 @@ def features(root: pathlib.Path) -> list[Feature]:
     store = [
         STORE_KEYS._replace(hooks=_STORE_KEYS_HOOKS + _store_hooks(folder)),
         STORE_PROMPTS._replace(hooks=_prompts_hooks(folder)),
+        STORE_START._replace(hooks=[Hook(f"{folder}/worker.py", "MooncakeStoreWorker.__init__", "self", "store")]),
     ]
     streams = [STREAMS._replace(hooks=_STREAMS_HOOKS + _V1_HOOKS), THINKING_BUDGETS] if (root / _V1_RUNNER).exists() else [STREAMS]
-    return [REPORTS, HEALTH, KV_WAITS, VERSIONS, *store, CONNECTOR_METRICS, *streams, GRAMMARS, QUEUE_ORDER]
+    connectors = [CONNECTOR_METRICS, CONNECTOR_EVENTS]
+    return [REPORTS, HEALTH, KV_WAITS, VERSIONS, *store, *connectors, *streams, GRAMMARS, QUEUE_ORDER]
