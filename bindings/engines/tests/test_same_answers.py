@@ -13,6 +13,7 @@ import pytest
 from installs import ROOT, copy_model, more_packages, package, variables
 from instances import INSIDE, VLLM, SGLang, until
 from kills import VLLM_FLAGS
+from queued_clients import Benchmark, SDKs
 from routers import Stack, Stream, serry
 
 pytestmark = pytest.mark.long
@@ -142,7 +143,7 @@ def ask(server, route, body=None, headers=None):
         kind, answer = response.headers["Content-Type"] or "", response.read()
     if kind.startswith("text/event-stream"):
         lines = answer.decode().split("\n")
-        answer = [fixed(json.loads(x[6:])) if x.startswith("data: {") else x for x in lines if x and x[0] != ":"]
+        answer = [fixed(json.loads(x[6:])) if x.startswith("data: {") else x for x in lines if x]
     elif kind.startswith("application/json"):
         answer = fixed(json.loads(answer))
     return response.status, kind, answer
@@ -231,6 +232,23 @@ def test_the_client_sees_its_own_id(stack):
         assert ask(stack.front, route, body, header) == ask(stack.real, route, body, header)
 
 
+@contextlib.contextmanager
+def full(engine):
+    """Other clients keep an engine full. Yields a function that lets some seconds pass, and checks that."""
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", engine.port, timeout=900)) as others:
+        burst = TEXT | {"prompt": ["Hello"] * 400, "max_tokens": 400, "ignore_eos": True, "stream": True}
+        others.request("POST", "/v1/completions", json.dumps(burst), {"Content-Type": "application/json"})
+        response = others.getresponse()
+        response.readline()
+
+        def hold(seconds):
+            end = time.monotonic() + seconds
+            while time.monotonic() < end:
+                assert response.readline()
+
+        yield hold
+
+
 @generating
 def test_a_queue_is_no_failure(stack):
     """Other clients keep the engine full for three times the stall timeout. SGLang opens no stream meanwhile."""
@@ -239,19 +257,42 @@ def test_a_queue_is_no_failure(stack):
     wanted = Stream(stack.real.url, tokens=5, model="tiny").result()
     whole = [ask(proxy, "/v1/completions", TEXT) for proxy in proxies]  # a router's answer announces the plugin
     pool = stack.enter_context(ThreadPoolExecutor(2))
-    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", stack.real.port, timeout=900)) as others:
-        burst = TEXT | {"prompt": ["Hello"] * 400, "max_tokens": 400, "ignore_eos": True, "stream": True}
-        others.request("POST", "/v1/completions", json.dumps(burst), {"Content-Type": "application/json"})
-        response = others.getresponse()
-        response.readline()
+    with full(stack.real) as hold:
         streams = [Stream(proxy.url, tokens=5, model="tiny") for proxy in proxies]
         answers = [pool.submit(ask, proxy, "/v1/completions", TEXT) for proxy in proxies]
-        end = time.monotonic() + 24
-        while time.monotonic() < end:
-            assert response.readline()
+        hold(24)
         assert not any(stream.events or stream.error for stream in streams)
         assert not any(answer.done() for answer in answers)
     assert [answer.result() for answer in answers] == whole
     assert [stream.result() for stream in streams] == [wanted] * 2
     for proxy in proxies:
         assert "attempt failed" not in proxy.log.read_text()
+
+
+@generating
+def test_other_projects_clients_wait_in_a_queue(stack):
+    """They must take the proxy's keep-alive. Without it, the nginx before the proxy would end their streams."""
+    routed = stack.proxy(f"--router={stack.nginx.url}", "--health-timeout=10m")
+    opening = stack.front if stack.name == "vllm" else routed  # SGLang begins a queued stream only behind a router
+    paths = {
+        "direct": stack.real,
+        "proxy": stack.front,
+        "proxy, then nginx": routed,
+        "nginx, then proxy": stack.router("nginx", [opening], "proxy_http_version 1.1; proxy_read_timeout 40s;"),
+    }
+    for server in paths.values():
+        SDKs(stack, server).texts()  # fills the prefix cache, and lets a router's answer announce the plugin
+    with full(stack.real) as hold:
+        benchmarks = {name: Benchmark(stack, stack.name, server) for name, server in paths.items()}
+        sdks = {name: SDKs(stack, server) for name, server in paths.items()}
+        for client in *benchmarks.values(), *sdks.values():
+            client.await_requests()
+        hold(45)
+    reports = {name: benchmark.result() for name, benchmark in benchmarks.items()}
+    for name, report in reports.items():
+        done = f"{report['completed']} of {benchmarks[name].requests} requests"
+        print(f"{stack.name}, {name}: {done}, each after {min(report['ttfts']):.0f} s or more")
+    for name, report in reports.items():
+        assert report["completed"] == benchmarks[name].requests, report["errors"]
+        assert report["output_lens"] == reports["direct"]["output_lens"] and min(report["ttfts"]) > 10
+        assert sdks[name].texts() == sdks["direct"].texts() and all(sdks[name].texts())

@@ -151,10 +151,10 @@ class Session:
             return
         headers = [(b"content-type", b"text/event-stream; charset=utf-8")]
         await self.send({"type": "http.response.start", "status": 200, "headers": headers}, ours=True)
-        await self.interject(b": keep-alive\n\n")
+        await self.interject(b"\n")  # a router may hold the headers back until the body begins
 
     async def interject(self, comment: bytes) -> None:
-        """Sends a comment at once, if the stream is open and not in the middle of an event."""
+        """Sends a comment or an empty line at once, if the stream is open and not in the middle of an event."""
         if self._streaming and self._between_events and not self._ended:
             await self._send({"type": "http.response.body", "body": comment, "more_body": True})
 
