@@ -42,6 +42,7 @@ nav:
       - docs/guides/sglang-elastic.md
       - docs/guides/torch.md
       - docs/guides/transformers.md
+      - docs/guides/split.md
       - docs/guides/go.md
       - docs/guides/mooncake.md
       - docs/guides/deep-ep.md

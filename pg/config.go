@@ -87,7 +87,8 @@ func (c *Config) check() error {
 type Config struct {
 	// Rank is the world rank to take. With Rejoin, -1 takes any free one, or a new one within Capacity.
 	Rank int
-	// Size is the number of ranks that found the world. Capacity (default Size) is the most ranks that it can grow to.
+	// Size is the number of ranks that found the world. Capacity is the most ranks that it can grow to.
+	// Its default is Size, or what serry run --nnodes MIN:MAX allows.
 	Size, Capacity int
 	// MinSize is the fewest members with which this process goes on (default 1). When a loss leaves fewer, even an
 	// orderly one, its calls fail with ErrNoQuorum, except for Leave. A joiner does not inherit it.

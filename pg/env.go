@@ -131,6 +131,15 @@ func Settings(rank int) (Config, error) {
 	return cfg, nil
 }
 
+// launchedRange returns the sizes that serry run --nnodes MIN:MAX allows. They apply only to the world of the
+// launcher's own ranks, and not to another one that the program makes.
+func (c *Config) launchedRange() knob.Range {
+	if c.Rank != knob.Rank.Value() || c.Size != knob.WorldSize.Value() {
+		return knob.Range{}
+	}
+	return knob.SizeRange.Value()
+}
+
 // routable returns addr, or "" if there is no route to it. That is no error, because the environment may name a host that this process
 // never contacts.
 func routable(addr string) string {

@@ -5,8 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"slices"
 	"net"
+	"slices"
 	"time"
 
 	"github.com/serry-project/serry/collectives"
@@ -85,10 +85,10 @@ func (p epPort) Log() *slog.Logger { return p.g.proc.log }
 // Work returns the meter of this process's experts. It is nil in a simulation.
 func (p epPort) Work() epport.WorkMeter { return p.g.proc.obs.card.Work() }
 
-// MinRanks returns how many of the group's ranks must stay for the world to keep Config.MinSize.
+// MinRanks returns how many of the group's ranks must stay for the world to keep Config.MinSize, and the MIN of its launcher.
 func (p epPort) MinRanks() int {
 	v := p.g.comm.Current()
-	return max(p.g.proc.cfg.MinSize-len(p.g.w.views.current().Members)+v.Active.Len(), 0)
+	return max(p.g.proc.leastAfterDrain-len(p.g.w.views.current().Members)+v.Active.Len(), 0)
 }
 
 // Admitted returns how many of the group's ranks are within the world's size. A private group also has the ranks to

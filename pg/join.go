@@ -1,6 +1,7 @@
 package pg
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -85,6 +86,8 @@ func join(ctx context.Context, cfg Config, over []byte, pre *preload) (*World, e
 		ctx, cancel = postpone(ctx, pre.spent)
 		defer cancel()
 	}
+	sizes := cfg.launchedRange()
+	cfg.Capacity = cmp.Or(cfg.Capacity, sizes.Max)
 	given := cfg
 	wrong := cfg.setDefaults()
 	if _, err := keyfile.OpenSecret("", given.Log); err != nil && wrong == nil {
@@ -94,12 +97,14 @@ func join(ctx context.Context, cfg Config, over []byte, pre *preload) (*World, e
 	finder := bootstrap.NewFinder(bootstrap.Config{
 		Rank: cfg.Rank, Size: cfg.Size, Capacity: cfg.Capacity, Name: cfg.Name, Rejoin: cfg.Rejoin, Store: cfg.Store, Peers: cfg.Peers,
 		Witness: cfg.Witness, Terms: cfg.terms(), Task: scheduler.TaskOf(knob.Getenv, cfg.Rank, cfg.Size), Log: cfg.Log,
+		Launched: sizes,
 	})
 	if wrong != nil {
 		declineJoin(finder, &cfg, wrong)
 		return nil, wrong
 	}
 	w := newWorld(cfg, keptEvents)
+	w.proc.leastAfterDrain = max(cfg.MinSize, sizes.Min)
 	if err := w.proc.obs.startMetrics(&cfg, w.proc.life.ended()); err != nil {
 		w.proc.end(err)
 		declineJoin(finder, &cfg, err)

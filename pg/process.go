@@ -29,6 +29,8 @@ type process struct {
 	log      *slog.Logger
 	onEnd    func(error) // called once by end; it must call life.announceEnd
 
+	leastAfterDrain int // the fewest members that a drain may leave
+
 	life        lifecycle
 	waits       waitLog
 	probation   probation

@@ -69,6 +69,9 @@ func goGroupNew(parent C.serry_group, ranks C.ranks_in, count C.uint32_t, config
 	*id = 0
 	var slots []int
 	all := g.Slots()
+	if g.Group == g.world.Group && c.name != nil { // such a group may also have the ranks to which the world can grow
+		all = all[:g.world.Capacity()]
+	}
 	for _, r := range array[int32](ranks, int(count)) {
 		if r < 0 || int(r) >= len(all) {
 			return fail(e, refuse(C.SERRY_ERR_ARGUMENT, "serry_group_new: rank %d: the parent has %d ranks", r, len(all)), g, 0)

@@ -33,6 +33,8 @@ func goServing(id C.serry_group, verb C.uint32_t, value *C.int64_t, e *C.serry_e
 		port.CountOutage(int(*value))
 	case C.SERRY_SERVING_ADMIT_IF_QUIET:
 		port.AdmitOnlyIfQuiet(*value != 0)
+	case C.SERRY_SERVING_MIN_RANKS:
+		*value = C.int64_t(port.MinRanks())
 	case C.SERRY_SERVING_RING:
 		port.Ring()
 	case C.SERRY_SERVING_SLEEP:

@@ -75,6 +75,7 @@ enum serry_serving_verb {
   SERRY_SERVING_ADMIT_IF_QUIET, /* with 1, a boundary admits nobody while the process has operations in flight */
   SERRY_SERVING_RING, /* ends the present or next sleep of all ranks */
   SERRY_SERVING_SLEEP, /* for at most so many nanoseconds; a change of the members ends it too */
+  SERRY_SERVING_MIN_RANKS, /* gives the fewest ranks that a drain may leave */
 };
 SERRY_API int serry_serving(serry_group group, uint32_t verb, int64_t *value, serry_error *error);
 

@@ -63,6 +63,10 @@ Several hosts
   host back, run its command again. While the rendezvous is down, a host can replace a rank only if another of its
   ranks is alive.
 
+  With --nnodes MIN:MAX, the hosts with a --node-rank below MIN start the job. The others join it at any time, at a
+  Boundary. No rank is restarted or renumbered for that. To remove a host, send its launcher SIGTERM: a program that
+  drains then does so, unless fewer than MIN hosts' ranks would be left.
+
   A new world starts only when the processes of the old one are known to have exited. If hosts can come back at other
   addresses, that is never known: use --stateless if the job has no state that two worlds could damage.
 
@@ -123,7 +127,7 @@ func runCommand() *cobra.Command {
 	flags.SortFlags = false
 	f.Ranks, f.Nodes = 1, 1
 	flags.VarP(ranksValue{&f.Ranks}, "ranks", "n", "number of ranks on this host (also --nproc-per-node)")
-	flags.Var(nodesValue{&f.Nodes}, "nnodes", "number of hosts")
+	flags.Var(nodesValue{&f.MinNodes, &f.Nodes}, "nnodes", "number of hosts, or MIN:MAX for a job that grows and shrinks")
 	flags.IntVar(&f.Node, "node-rank", 0, "index of this host, from 0")
 	flags.StringVar(&f.Rendezvous, "rdzv", "", "host:port where node 0 serves the rendezvous, or tcp://host:port of one that\n"+
 		"is already running (default: a free port on 127.0.0.1)")

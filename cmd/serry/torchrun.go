@@ -97,6 +97,9 @@ func (t *torchrunFlags) apply(f *runFlags, flags *pflag.FlagSet) error {
 	case master:
 		f.Rendezvous = net.JoinHostPort(cmp.Or(strings.Trim(t.masterAddr, "[]"), "127.0.0.1"), cmp.Or(t.masterPort, "29500"))
 	}
+	if err := checkRange(f, flags); err != nil {
+		return err
+	}
 	if t.backend == "c10d" {
 		f.AssignNode = f.Nodes > 1 && !flags.Changed("node-rank") && !f.slurm
 		if f.Rendezvous != "" && (!strings.Contains(f.Rendezvous, ":") || strings.HasSuffix(f.Rendezvous, "]")) {
@@ -169,17 +172,43 @@ func (v ranksValue) Set(s string) (err error) {
 	return nil
 }
 
-// nodesValue is the value of --nnodes: a number, or torchrun's MIN:MAX with MIN equal to MAX.
-type nodesValue struct{ n *int }
+// nodesValue is the value of --nnodes: a number, or MIN:MAX.
+type nodesValue struct{ least, most *int }
 
-func (v nodesValue) String() string { return strconv.Itoa(*v.n) }
+func (v nodesValue) String() string { return strconv.Itoa(*v.most) }
 func (v nodesValue) Type() string   { return "int" }
 
-func (v nodesValue) Set(s string) (err error) {
-	least, most, isRange := strings.Cut(strings.TrimSpace(s), ":")
-	*v.n, err = strconv.Atoi(least)
-	if err != nil || isRange && least != most {
-		return errors.New("want a fixed number of hosts")
+func (v nodesValue) Set(s string) error {
+	first, second, isRange := strings.Cut(s, ":")
+	if !isRange {
+		second = first
+	}
+	least, err1 := strconv.Atoi(strings.TrimSpace(first))
+	most, err2 := strconv.Atoi(strings.TrimSpace(second))
+	*v.least, *v.most = 0, most
+	switch {
+	case err1 != nil || err2 != nil:
+		return errors.New("want a number of hosts, or MIN:MAX")
+	case least == most:
+	case least < 1 || least > most:
+		return errors.New("want MIN:MAX with MIN from 1 to MAX")
+	default:
+		*v.least = least
+	}
+	return nil
+}
+
+// checkRange refuses the flags that cannot go with --nnodes MIN:MAX.
+func checkRange(f *runFlags, flags *pflag.FlagSet) error {
+	switch {
+	case f.MinNodes == 0:
+	case f.RestartAll:
+		return errors.New("--restart-all needs a fixed --nnodes: with MIN:MAX, hosts join the running ranks")
+	case f.slurm:
+		return errors.New("--slurm needs a fixed --nnodes: with MIN:MAX, give --node-rank and --rdzv instead")
+	case !flags.Changed("node-rank"):
+		return fmt.Errorf("--nnodes %d:%d needs --node-rank, because no rank is ever renumbered: "+
+			"hosts 0 to %d start the job, and the others join it", f.MinNodes, f.Nodes, f.MinNodes-1)
 	}
 	return nil
 }

@@ -118,8 +118,8 @@ func (r roster) roomWithout(rank int) error {
 	}
 	switch need := replicas * m.experts; {
 	case ranks < minRanks:
-		return fmt.Errorf("%w: without rank %d the world would be below its least size (SERRY_MIN_SIZE); "+
-			"add a rank first", ErrNoRoom, rank)
+		return fmt.Errorf("%w: without rank %d the world would be below its least size "+
+			"(SERRY_MIN_SIZE, or the MIN of --nnodes); add a rank first", ErrNoRoom, rank)
 	case slots < m.experts && replicas == 1 && len(m.replicas) > 0:
 		return fmt.Errorf("%w: without rank %d they have %d slots for %d experts; add slots or ranks", ErrNoRoom, rank, slots, m.experts)
 	case slots < need && len(m.replicas) > 0:

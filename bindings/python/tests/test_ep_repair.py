@@ -438,3 +438,30 @@ def exits_while_loading(rank):
 
 def test_a_program_may_end_during_a_load():
     ranks.run(exits_while_loading, 1)
+
+
+def with_an_attention_rank(rank):
+    import serry
+
+    def start(slots, loads=False):
+        buffer = serry.ep.Buffer(num_experts=EXPERTS, on_failure="rerun", strict=True)
+        weights = filled(buffer, slots[rank])
+        load = (lambda _, expert, slot: weights[slot].fill_(expert + 1)) if loads else None
+        return buffer, serry.ep.Repair(buffer, [weights], load=load), weights
+
+    with pytest.raises(ValueError, match="too few slots: the 3 ranks have 9 together"):
+        start([0, 3, 3, 3], loads=True)
+    with pytest.raises(ValueError, match="no rank has loaded expert 0, and rank 0 has no slots"):
+        start([0, 12, 12, 12])
+    buffer, repair, weights = start([0, 6, 8, 4], loads=True)
+    for survivors in 4, 3:
+        while (status := repair.sync()).busy or sum(map(bool, repair.speeds())) > survivors:
+            time.sleep(0.002)
+        assert not status.missing and not checked_step(buffer, repair, weights, list(range(EXPERTS)))
+        assert bool(buffer.local_experts()) == (rank > 0) and repair.speeds()[0] == 100
+        if survivors == 4:
+            ranks.die_last(3)
+
+
+def test_a_rank_may_have_no_slots():
+    ranks.run(with_an_attention_rank, 4, dead=[3])

@@ -403,3 +403,27 @@ def test_rank_variables_of_other_launchers(variables):
     store = serve_store()
     env = DEFAULTS | {"SERRY_RENDEZVOUS": f"torch://127.0.0.1:{store.port}"}
     assert ranks.run(foreign_rank, 2, variables, env=env, **RANKS) == [(0, 2), (1, 2)]
+
+
+GROWS = """
+import time, torch, torch.distributed as dist, serry
+serry.join()
+while True:
+    serry.boundary()
+    dist.all_reduce(count := torch.ones(1))
+    if count.item() == 2:
+        break
+    time.sleep(0.05)
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.skipif(not SERRY, reason="the serry command is not installed")
+@pytest.mark.parametrize("family", ["ipv4"])
+def test_a_job_of_one_host_grows_to_another(hosts):
+    script = hosts.folder / "grows.py"
+    script.write_text(GROWS)
+    flags = f"--nnodes 1:3 --rdzv node0:{PORT}".split()
+    launchers = [hosts.start(i, SERRY, "run", *flags, "--node-rank", i, "--", sys.executable, script) for i in (1, 0)]
+    wait_for(lambda: all(launcher.poll() is not None for launcher in launchers), hosts.log)
+    assert [launcher.returncode for launcher in launchers] == [0, 0], hosts.log()

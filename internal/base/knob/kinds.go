@@ -139,6 +139,22 @@ func integer(name, def string, low, high int) *Knob[int] {
 		}}
 }
 
+// Range is the value of a sizeRange. It is zero if the variable is not set.
+type Range struct{ Min, Max int }
+
+func sizeRange(name string, high int) *Knob[Range] {
+	return &Knob[Range]{name: name, kind: "range", allowed: fmt.Sprintf("two numbers from 1 to %d, such as 8:32", high),
+		parse: func(s string) (r Range, err error) {
+			low, top, _ := strings.Cut(s, ":")
+			r.Min, _ = strconv.Atoi(low)
+			r.Max, _ = strconv.Atoi(top)
+			if r.Min < 1 || r.Max < r.Min || r.Max > high {
+				return Range{}, errBad
+			}
+			return r, nil
+		}}
+}
+
 func duration(name, def string, low, high time.Duration) *Knob[time.Duration] {
 	return &Knob[time.Duration]{name: name, kind: "duration", def: def,
 		allowed: fmt.Sprintf("a duration such as 100ms or 1.5s (a bare number is seconds), from %v to %v", low, high),

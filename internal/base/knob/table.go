@@ -34,6 +34,9 @@ var (
 	Stateless = add(boolean("SERRY_STATELESS", "off")).
 			does("Set by serry run --stateless: when every rank is waiting to be admitted and reaches no member, the ranks start a new world, " +
 			"without proof that the old one has ended. Must be on for all ranks.")
+	SizeRange = add(sizeRange("SERRY_SIZE_RANGE", 1024)).
+			does("Set by serry run --nnodes MIN:MAX, in ranks: the world starts with the first number, and may grow to the second. " +
+			"No drain takes it below the first.")
 	JoinReport = add(text("SERRY_JOIN_REPORT", "")).
 			does("Set by serry run: the file in which a rank tells the launcher how its join went.")
 	Python = add(text("SERRY_PYTHON", "python3")).or("PYTHON_EXEC").

@@ -61,6 +61,9 @@ type Config struct {
 	Nodes int // the number of hosts, each with its own launcher; default 1
 	Node  int // this host's number, from 0; its first rank is Node*Ranks
 
+	// MinNodes (default Nodes) is the number of hosts that start the world. The ranks of the others join it while it runs.
+	MinNodes int
+
 	// AssignNode chooses Node as torchrun's c10d backend does: the launcher that can serve Rendezvous is node 0, and the others are
 	// numbered in order of arrival.
 	AssignNode bool
@@ -156,6 +159,9 @@ func (c *Config) fill() error {
 	}
 	if c.Nodes == 0 {
 		c.Nodes = 1
+	}
+	if c.MinNodes == 0 {
+		c.MinNodes = c.Nodes
 	}
 	if c.Role == "" {
 		c.Role = "default"
@@ -256,7 +262,14 @@ func (c *Config) serves() bool { return c.Node == 0 && !c.externalRendezvous() }
 // externalRendezvous reports whether the rendezvous is an external server, which is already running and may outlive this run.
 func (c *Config) externalRendezvous() bool { return strings.Contains(c.Rendezvous, "://") }
 
-func (c *Config) world() int { return c.Nodes * c.Ranks }
+// founders returns the number of ranks that start the world.
+func (c *Config) founders() int { return c.MinNodes * c.Ranks }
+
+// isLate reports whether this host only joins a running world.
+func (c *Config) isLate() bool { return c.Node >= c.MinNodes }
+
+// knownNodes returns how many hosts the world has at least, once this one is in it.
+func (c *Config) knownNodes() int { return max(c.MinNodes, c.Node+1) }
 
 func randomID() string {
 	var b [8]byte

@@ -80,6 +80,9 @@ func registerNode(ctx context.Context, store rendezvous.Store, cfg *Config) (*no
 	}
 	n := &nodes{store: rendezvous.Prefix(store, nodesPrefix+"/"+cfg.RunID), cfg: cfg, log: cfg.Log}
 	mine := fmt.Sprintf("%d nodes with %d ranks each", cfg.Nodes, cfg.Ranks)
+	if cfg.MinNodes < cfg.Nodes {
+		mine = fmt.Sprintf("%d to %s", cfg.MinNodes, mine)
+	}
 	theirs, err := n.store.CompareAndSet(ctx, "shape", nil, []byte(mine))
 	if err != nil {
 		return nil, err
@@ -100,8 +103,10 @@ func registerNode(ctx context.Context, store rendezvous.Store, cfg *Config) (*no
 		n.log.Warn("another launcher has used this --node-rank; if it is still running, ranks are duplicated",
 			"node", cfg.Node)
 	}
-	if err := n.store.Set(ctx, n.key("ended"), []byte("0")); err != nil { // this launcher restarts its predecessor's ranks
-		return nil, err
+	for _, key := range []string{"ended", "done"} { // this launcher restarts its predecessor's ranks
+		if err := n.store.Set(ctx, n.key(key), []byte("0")); err != nil {
+			return nil, err
+		}
 	}
 	if cfg.externalRendezvous() {
 		for key, base := range map[string]*atomic.Int64{"ended": &n.ended, "failures": &n.failures} {
@@ -210,12 +215,12 @@ func (n *nodes) tellEnded() {
 }
 
 // anyEnded reports whether a rank of any node has ended permanently in this run, as far as the rendezvous knows. A rank whose launcher has
-// been restarted since then does not count.
+// been restarted since then does not count, and nor does one that a new world does not need.
 func (n *nodes) anyEnded() bool {
 	if now, err := n.add("ended", 0); err != nil || now <= n.ended.Load() {
 		return false
 	}
-	for node := range n.cfg.Nodes {
+	for node := range n.cfg.MinNodes {
 		if count, err := n.add(n.keyOf(node, "ended"), 0); err != nil || count > 0 {
 			return err == nil
 		}

@@ -265,7 +265,7 @@ func (l *Launcher) lessActive() {
 }
 
 // notInherited are the variables that a launcher sets only for some starts.
-var notInherited = []string{"SERRY_REJOIN", "SERRY_PEERS", "SERRY_PIPED", "SERRY_LAUNCHED", "SERRY_JOIN_REPORT"}
+var notInherited = []string{"SERRY_REJOIN", "SERRY_PEERS", "SERRY_PIPED", "SERRY_LAUNCHED", "SERRY_JOIN_REPORT", "SERRY_SIZE_RANGE"}
 
 // environ returns the environment for one start of r.
 func (l *Launcher) environ(r *rank, restart int) []string {
@@ -285,12 +285,12 @@ func (l *Launcher) environ(r *rank, restart int) []string {
 	set("MASTER_PORT", port)
 	number("RANK", r.index)
 	number("LOCAL_RANK", r.index-l.ranks[0].index)
-	number("WORLD_SIZE", l.cfg.world())
+	number("WORLD_SIZE", l.cfg.knownNodes()*l.cfg.Ranks)
 	number("LOCAL_WORLD_SIZE", l.cfg.Ranks)
 	number("GROUP_RANK", l.cfg.Node)
-	number("GROUP_WORLD_SIZE", l.cfg.Nodes)
+	number("GROUP_WORLD_SIZE", l.cfg.knownNodes())
 	number("ROLE_RANK", r.index)
-	number("ROLE_WORLD_SIZE", l.cfg.world())
+	number("ROLE_WORLD_SIZE", l.cfg.knownNodes()*l.cfg.Ranks)
 	set("ROLE_NAME", l.cfg.Role)
 	byDefault := func(name, value string) {
 		if !slices.ContainsFunc(l.cfg.Env, func(v string) bool { return strings.HasPrefix(v, name+"=") }) {
@@ -323,15 +323,19 @@ func (l *Launcher) environ(r *rank, restart int) []string {
 	if !l.cfg.Untagged {
 		set("SERRY_PIPED", "1")
 	}
+	if l.cfg.MinNodes < l.cfg.Nodes {
+		set("SERRY_SIZE_RANGE", fmt.Sprintf("%d:%d", l.cfg.founders(), l.cfg.Nodes*l.cfg.Ranks))
+	}
+	var invites []string
 	if restart > 0 && !l.cfg.RestartAll {
-		invites, only := l.rejoinPlan(r)
-		r.rejoins = only
-		if only {
-			number("SERRY_REJOIN", restart)
-		}
-		if len(invites) > 0 {
-			set("SERRY_PEERS", strings.Join(invites, ","))
-		}
+		invites, r.rejoins = l.rejoinPlan(r)
+	}
+	r.rejoins = r.rejoins || l.cfg.isLate()
+	if r.rejoins {
+		number("SERRY_REJOIN", max(restart, 1))
+	}
+	if len(invites) > 0 {
+		set("SERRY_PEERS", strings.Join(invites, ","))
 	}
 	if l.cfg.RankEnv != nil {
 		env = append(env, l.cfg.RankEnv(r.index, restart)...)

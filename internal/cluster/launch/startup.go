@@ -68,5 +68,5 @@ func (l *Launcher) startupIsStuck() bool {
 	if len(pids) == 0 || ending || !ended && (l.nodes == nil || !l.nodes.anyEnded()) {
 		return false
 	}
-	return l.cfg.Founding(pids, l.cfg.world())
+	return l.cfg.Founding(pids, l.cfg.founders())
 }

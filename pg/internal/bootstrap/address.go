@@ -18,7 +18,7 @@ import (
 // A rank listens on the address through which it reaches the rendezvous. On the host that serves the store, that address is loopback if the
 // host's name resolves to loopback. With a store in a file, there is no such address at all. In both cases the rank listens on loopback for
 // as long as all ranks that it knows of are on its own host. Once it learns of a rank on another host, it starts over with an address that
-// the other rank can reach.
+// the other rank can reach. If its launcher expects further hosts, it takes such an address at once.
 
 // ListenAddress returns the address to listen on. That is normally listen. But if listen is empty, the default would be loopback, and a
 // known rank could not reach that, it returns another address. via is pg.Config.Via.
@@ -42,7 +42,19 @@ func (t *Target) ListenAddress(ctx context.Context, listen, via string) string {
 	if ip, err := externalAddress(parseAddrs(known)); err == nil && ip.IsValid() {
 		return ip.String()
 	}
+	if t.expectsHosts && !namesLoopback(via) {
+		if ip, err := localaddr.External(); err == nil {
+			return ip.String()
+		}
+	}
 	return ""
+}
+
+// namesLoopback reports whether an address means loopback on every host, unlike a host's own name.
+func namesLoopback(addr string) bool {
+	name, _, _ := net.SplitHostPort(addr)
+	ip, err := netip.ParseAddr(name)
+	return name == "localhost" || err == nil && ip.IsLoopback()
 }
 
 // externalAddress returns a local address that the given ranks can reach, or the zero Addr if loopback is sufficient.

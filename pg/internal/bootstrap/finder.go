@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/cluster/joinreport"
 	"github.com/serry-project/serry/internal/cluster/scheduler"
 	"github.com/serry-project/serry/pg/internal/errs"
@@ -78,6 +79,7 @@ type Config struct {
 	Rank, Size, Capacity int
 	Name                 string
 	Rejoin               bool
+	Launched             knob.Range // the sizes of serry run --nnodes MIN:MAX, or zero
 	Store                rendezvous.Store
 	Peers                []string
 	Witness              string
@@ -85,6 +87,9 @@ type Config struct {
 	Task                 scheduler.Task
 	Log                  *slog.Logger
 }
+
+// isLate reports whether a launcher has started this process beside the founders, which may still take long to come.
+func (c *Config) isLate() bool { return c.Launched.Min > 0 && c.Rank >= c.Launched.Min }
 
 // Finder finds the world that a process is to join, and proposes one if there is none.
 type Finder struct {
@@ -112,7 +117,8 @@ type Target struct {
 	all     rendezvous.Store // the same as Finder.store
 	own     rendezvous.Store // the keys of this world alone; nil without a Store
 
-	obstacles obstacles
+	expectsHosts bool // further hosts may join
+	obstacles    obstacles
 }
 
 // Find returns the world to join. over identifies a world that must be replaced; it is Restart.Over from the previous attempt, or nil.
@@ -130,7 +136,7 @@ func (f *Finder) Find(ctx context.Context, over []byte) (*Target, error) {
 		// yet.
 		return nil, &Mismatch{"the world has a witness, and SERRY_WITNESS is not set here: with SERRY_SECRET, every rank must set it"}
 	}
-	t := &Target{Identity: id, Founds: founds, invited: addrs, all: f.store}
+	t := &Target{Identity: id, Founds: founds, invited: addrs, all: f.store, expectsHosts: f.cfg.Launched.Max > 0}
 	if f.store != nil {
 		t.own = id.in(f.store)
 	}
@@ -165,6 +171,12 @@ func (f *Finder) discover(ctx context.Context, over []byte) (id Identity, addrs 
 			over = b
 			continue
 		}
+		if err == nil && how == nil && f.cfg.isLate() {
+			if err := pause(ctx, 200*time.Millisecond); err != nil {
+				return id, nil, false, fmt.Errorf("the first hosts have not started the world: %w", err)
+			}
+			continue
+		}
 		if err != nil || how == nil {
 			// A joiner for a rank beyond the initial ones is no founder, and must wait until the world is founded.
 			late := f.cfg.Rejoin && f.cfg.Rank >= id.Size
@@ -180,11 +192,18 @@ func (f *Finder) discover(ctx context.Context, over []byte) (id Identity, addrs 
 		if time.Since(begin) > goneFor {
 			over = b // this world was closed by a process that died before it could propose the next one, so replace it
 		}
-		select {
-		case <-ctx.Done():
-			return id, nil, false, ctx.Err()
-		case <-time.After(10 * time.Millisecond):
+		if err := pause(ctx, 10*time.Millisecond); err != nil {
+			return id, nil, false, err
 		}
+	}
+}
+
+func pause(ctx context.Context, d time.Duration) error {
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-time.After(d):
+		return nil
 	}
 }
 
@@ -196,6 +215,9 @@ const startAgain = "start all ranks again, without SERRY_REJOIN, unless serry ru
 func (f *Finder) latest(ctx context.Context, over []byte) ([]byte, error) {
 	if !f.cfg.Rejoin {
 		return f.propose(ctx, over)
+	}
+	if f.cfg.isLate() {
+		return f.store.Get(ctx, worldKey)
 	}
 	short, cancel := context.WithTimeout(ctx, registrationWait)
 	defer cancel()

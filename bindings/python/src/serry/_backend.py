@@ -21,7 +21,7 @@ class Options:
     """What can be chosen for a group: ``init_process_group("serry", pg_options=serry.Options(...))``, and in new_group."""
 
     capacity: int = 0
-    """How many ranks there can ever be; 0: as many as begin. Only for the default group."""
+    """How many ranks there can ever be; 0: as many as begin, or as serry run --nnodes MIN:MAX allows. Only for the default group."""
     on_failure: Literal["stop", "raise", "continue"] | None = None
     """``"raise"``: when ranks die, an operation fails with :class:`serry.RankLost` on all survivors alike. ``"stop"``: so do all later
     ones, until :func:`serry.resume` or :func:`serry.shrink`. ``"continue"``: it is done over the survivors. None: as in the group that

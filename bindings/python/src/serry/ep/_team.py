@@ -18,7 +18,7 @@ from . import _abi, _world
 # All exchanges of a round must have one size, whatever the models. In a larger model, experts share their counters.
 _COUNTERS = 512
 
-_BEGIN_LOAD, _END_LOAD, _COUNT_OUTAGE, _ADMIT_IF_QUIET, _RING, _SLEEP = range(6)  # as in steps.h
+_BEGIN_LOAD, _END_LOAD, _COUNT_OUTAGE, _ADMIT_IF_QUIET, _RING, _SLEEP, _MIN_RANKS = range(7)  # as in steps.h
 
 _IDLE_POLL = 250_000_000  # nanoseconds: how soon idle ranks admit a replacement
 
@@ -47,17 +47,27 @@ class Team:
     """
 
     def __init__(self, world: Any, name: str, timeout: timedelta = timedelta(0), exists: bool = False) -> None:
-        self.rank, self.size = int(world.rank()), int(world.ranks)
+        self.rank, self.size = int(world.rank()), int(world.info()["capacity"])
+        """size includes the ranks to which the world may grow."""
         self.backend = _world.subgroup(world, list(range(self.size)), name, timeout, exists)
         self.timeout: timedelta = timeout or world.settings.timeout
-        self.epoch, self.ranks = 0, tuple(range(self.size))
+        self.epoch, self.ranks = 0, tuple(range(world.ranks))
         """As the newest exchange has shown them, so they are equal on all survivors."""
         self.has_left = False
         self._world, self._handle, self._missing = world, int(world.handle), 0
         self._counters = numpy.zeros(_COUNTERS, numpy.int64)
 
+    @property
+    def admitted(self) -> int:
+        """The present size of the world, with its lost ranks. It changes only at a boundary."""
+        return int(self._world.ranks)
+
+    def min_ranks(self) -> int:
+        """Returns the fewest ranks that a drain may leave."""
+        return max(_tell(self._handle, _MIN_RANKS, 0), 1)
+
     def leave(self) -> None:
-        """Takes this rank out of the world after an error, so that the others go on at once."""
+        """Takes this rank out of the world, so that the others go on at once."""
         self.has_left = True
         try:
             self._world.leave(timedelta(0))

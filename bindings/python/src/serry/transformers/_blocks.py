@@ -43,6 +43,9 @@ class Blocks:
         """Reports whether a model is inside a block."""
         return self._depths[model] > 0
 
+    def any_open(self) -> bool:
+        return bool(self._owners)
+
     def is_guest(self) -> bool:
         """Reports whether the calling thread works inside another thread's block, as a request handler does."""
         return bool(self._owners) and threading.get_ident() not in self._owners.values()

@@ -23,15 +23,23 @@ class Checkpoint:
         self._state = state
         self.checksums = [0] * state.layers[0].experts
         """0 is unknown."""
-        for expert, checksum in self._held(share) if self._pretrained() is not None else ():
+        self._add(share)
+
+    def complete(self) -> None:
+        """Computes the checksums that are still unknown, as far as this rank holds their experts."""
+        self._add([expert for expert, checksum in enumerate(self.checksums) if not checksum])
+
+    def _add(self, experts: Collection[int]) -> None:
+        for expert, checksum in self._held(experts) if self._pretrained() is not None else ():
             self.checksums[expert] = checksum
 
     def learn(self, checksums: Iterable[Sequence[int]]) -> None:
         """Takes each expert's checksum from the first rank that knows it."""
         self.checksums = [next(filter(None, column), 0) for column in zip(*checksums, strict=True)]
 
-    def covers(self, experts: Sequence[int]) -> bool:
-        return all(self.checksums[expert] for expert in experts)
+    def covers(self, experts: Sequence[int], is_start: bool) -> bool:
+        """Reports whether a read of some experts can be checked."""
+        return any(self.checksums) if is_start else all(self.checksums[expert] for expert in experts)
 
     def has_changed(self) -> bool:
         """Reports whether this rank's experts have changed since the start. The lost ones most likely had too."""
@@ -39,15 +47,23 @@ class Checkpoint:
         return any(checksum != self.checksums[expert] for expert, checksum in self._held(known))
 
     def read(self, experts: Sequence[int]) -> Rows:
-        """Raises an error unless the files have those experts as they were at the start."""
+        """Raises an error unless the files have those experts as they were at the start.
+
+        For an expert that no rank has loaded yet, another one must show that the program has not changed the experts.
+        """
+        if not all(self.checksums[expert] for expert in experts):
+            experts = sorted({*experts, next(expert for expert, known in enumerate(self.checksums) if known)})
         if (pretrained := self._pretrained()) is None:
             raise ValueError("this rank's model has not come from from_pretrained")
         found = [t for tensors in _loading.read_experts(pretrained, experts) for t in tensors]
         pairs = zip(self._tensors(), found, strict=True)
         rows = {own: dict(zip(experts, t.to(own.device, own.dtype), strict=True)) for own, t in pairs}
-        for expert in experts:
-            if _checksum([by_expert[expert] for by_expert in rows.values()]) != self.checksums[expert]:
+        sums = {expert: _checksum([by_expert[expert] for by_expert in rows.values()]) for expert in experts}
+        for expert, checksum in sums.items():
+            if self.checksums[expert] not in (0, checksum):
                 raise ValueError(f"expert {expert} in {pretrained.name_or_path} differs from the one that was served")
+        for expert, checksum in sums.items():
+            self.checksums[expert] = checksum
         return rows
 
     def _pretrained(self) -> Any:

@@ -34,6 +34,8 @@ _log = logging.getLogger("serry.transformers")
 
 _SAVE_WAIT = 1.0  # seconds for which a save inside a block waits for other ranks that may save too
 
+_SPARES_OTHERS = "in generate or serving(), so that no other rank waits for it"
+
 _coordinators: weakref.WeakKeyDictionary[Any, Coordinator] = weakref.WeakKeyDictionary()  # by default group
 
 
@@ -70,18 +72,20 @@ class Coordinator:
         self._departure = ""  # why this rank has left the world
         self._unraised: BaseException | None = None  # with which the standby has ended
         self._checked = UNFILLED  # the epoch for which the missing experts were last counted
+        self.wants_drain = False
+        """The program has called drain."""
         self.standby, self.blocks = Standby(self._stand_by, self._sleep), Blocks(self)
 
-    def add(self, state: State, options: Options) -> Model:
+    def add(self, state: State, options: Options, holds: bool) -> Model:
         """Spreads a model. A replacement only learns which experts it will hold."""
         with loading(self._world, self._world.settings.timeout):  # the others may still be in from_pretrained
-            return self._add(state, options)
+            return self._add(state, options, holds)
 
-    def _add(self, state: State, options: Options) -> Model:
+    def _add(self, state: State, options: Options, holds: bool) -> Model:
         buffer = Buffer(self._world, num_experts=state.layers[0].experts, on_failure="fail", strict=True)
         if not self._count:
             self.team, self._on_probation = Team(self._world, buffer._joined), buffer._joined
-        model = self._models[self._count] = Model(self._count, self.team, buffer, state, options)
+        model = self._models[self._count] = Model(self._count, self.team, buffer, state, options, holds)
         self._count += 1
         try:
             self.meet(Call(Kind.JOIN if buffer._joined else Kind.START, model.index))
@@ -90,7 +94,7 @@ class Coordinator:
         except BaseException:
             del self._models[model.index]
             raise
-        if not buffer._joined and not model.index and len(self.team.ranks) == self.team.size:
+        if not buffer._joined and not model.index and len(self.team.ranks) == self.team.admitted:
             self._forgiven = self.team.epoch
         return model
 
@@ -132,6 +136,10 @@ class Coordinator:
         """Serves the others until all have finished their blocks, or have been idle for so long. It reports which."""
         with self.standby.excluded():
             calls = self._or_leave(self._meet, Call(Kind.FINISH), patience=patience)
+        if self.wants_drain and calls and not self.blocks.any_open():
+            self._departure = "after its drain"
+            self.team.leave()
+            return True
         missed, self._missed = self._missed, None
         is_over = isinstance(missed, SourceLost) and not any(model.missing() for model in self._models.values())
         if missed and raises_missed and not is_over:
@@ -174,7 +182,7 @@ class Coordinator:
     def leave(self, error: BaseException) -> None:
         """Tells the other ranks, if there are any, that this one no longer takes part."""
         if len(self.team.ranks) > 1 and not self._departure:
-            self._departure = f"after {error!r}"
+            self._departure = f"after {error!r} {_SPARES_OTHERS}"
             if not self.team.has_left:
                 self.team.leave()
 
@@ -182,12 +190,12 @@ class Coordinator:
         """Raises an error if this rank no longer takes part."""
         unraised, self._unraised = self._unraised, None
         if unraised is not None:
-            self._departure = self._departure or f"after {unraised!r}"
+            self._departure = self._departure or f"after {unraised!r} {_SPARES_OTHERS}"
             raise unraised
         if self._departure:
             text = (
-                f"serry.transformers: rank {self.team.rank} has left the world {self._departure} in generate or "
-                "serving(), so that no other rank waits for it. Only a new process can take its place"
+                f"serry.transformers: rank {self.team.rank} has left the world {self._departure}. "
+                "Only a new process can take its place"
             )
             raise Evicted(text, Failure(Code.EVICTED, text, (self.team.rank,), self.team.epoch))
 
@@ -243,8 +251,12 @@ class Coordinator:
 
     def _complete(self, own: Call, admits: bool, is_main: bool, waited: float) -> Call:
         models, is_default = list(self._models.values()), not self._own_world
-        infers = own.kind == Kind.INFER
+        infers, holds = own.kind == Kind.INFER, any(model.repairer.holds for model in models)
+        drains = self.wants_drain and own.kind == Kind.FINISH and not self.blocks.any_open()
+        is_needed = drains and holds and any(model.missing() for model in models)
         return own._replace(
+            drains=self.team.min_ranks() if drains and not is_needed else 0,
+            holds=holds,
             models=self._count,
             placed=min(model.epoch for model in models),
             trains=any(model.state.trains for model in models),
@@ -274,6 +286,8 @@ class Coordinator:
         if decision.errors or decision.admits and self._admit(calls):
             self._idle_since = 0.0
             return False
+        if decision.leaving:
+            return self._hand_over(own, first, calls, team.rank in decision.leaving)
         if decision.may_repair and any(call.placed != team.epoch for call in calls.values()):
             with self._failing_alone():
                 self._repair(own, first, max(call.models for call in calls.values()))
@@ -288,6 +302,20 @@ class Coordinator:
                 raise
             self._missed = error  # a rank that left its block now could not help when the experts are back
         return first.key == own.key
+
+    def _hand_over(self, own: Call, first: Call, calls: dict[int, Call], leaves: bool) -> bool:
+        """Moves the experts off the ranks whose drains are granted. It reports whether this rank may now leave."""
+        models = list(self._models.values())
+        for model in models:
+            model.repairer.leaves, model.is_outdated = leaves, True
+        try:
+            self._repair(own, first._replace(kind=Kind.FINISH), max(call.models for call in calls.values()))
+        finally:
+            for model in models:
+                model.repairer.leaves = False
+        self._show_missing()
+        self._idle_since = 0.0
+        return leaves and not any(model.state.layers[0].held for model in models)
 
     def _take_part(self, own: Call, first: Call, calls: dict[int, Call]) -> None:
         """Does this rank's share of the call that goes first, unless that is its own."""

@@ -28,9 +28,12 @@ _POOLING_RANKS, _FEW_ROWS, _BLOCK_ROWS = 16, 8, 16
 _STANDARD_IMPLEMENTATIONS = ("auto", "grouped_mm", "batched_mm")
 
 
-def by_source(expert: Expert, rows: torch.Tensor, counts: Sequence[int]) -> list[torch.Tensor]:
-    """Returns the results for one expert's rows, in parts. counts has an element for each rank, lost or not."""
-    sizes, pools = [count for count in counts if count], len(counts) >= _POOLING_RANKS
+def by_source(expert: Expert, rows: torch.Tensor, counts: Sequence[int], capacity: int = 0) -> list[torch.Tensor]:
+    """Returns the results for one expert's rows, in parts. counts has an element for each rank, lost or not.
+
+    capacity is the size to which the group may grow, because growth must not change a call either.
+    """
+    sizes, pools = [count for count in counts if count], max(len(counts), capacity) >= _POOLING_RANKS
     if pools and max(sizes) < _FEW_ROWS:
         return [in_blocks(expert, rows, _BLOCK_ROWS)]
     parts = rows.split_with_sizes(sizes) if len(sizes) > 1 else [rows]

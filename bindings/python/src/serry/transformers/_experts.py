@@ -26,7 +26,7 @@ from ._state import State
 from ._team import Interrupted
 
 
-def parallelize(model: Any, replicas: int = 2, *, bit_identical: bool = True) -> Experts:
+def parallelize(model: Any, replicas: int = 2, *, bit_identical: bool = True, holds_experts: bool = True) -> Experts:
     """Spreads the experts of a model over the ranks of the default group. All ranks call it with the same model, and so does a replacement.
 
     The model is changed in place: each rank keeps only its own experts, and all other weights. Without a default group, it calls
@@ -37,19 +37,20 @@ def parallelize(model: Any, replicas: int = 2, *, bit_identical: bool = True) ->
         replicas: on how many ranks each expert is. The model survives the loss of one rank fewer at a time.
         bit_identical: on CPUs, call each expert once for each rank's rows, so that a loss changes no bit of the logits.
             Without that, an expert computes the rows of all ranks at once.
+        holds_experts: with False, this rank keeps no weights of experts, and sends all its rows to the others.
+            It may differ between the ranks.
     """
-    return Experts(model, replicas, bit_identical=bit_identical)
+    return Experts(model, replicas, bit_identical=bit_identical, holds_experts=holds_experts)
 
 
 class Experts:
     """What :func:`parallelize` returns. Inside :meth:`serving`, any threads may run the model. Otherwise use both from one at a time."""
 
-    def __init__(self, model: Any, replicas: int = 2, *, bit_identical: bool = True) -> None:
+    def __init__(self, model: Any, replicas: int = 2, *, bit_identical: bool = True, holds_experts: bool = True) -> None:
         replicas, layers = _checks.number("serry.transformers: replicas", replicas, 1), layers_of(model)
-        if bit_identical not in (False, True):
-            raise ValueError(
-                f"serry.transformers: bit_identical must be True or False, but is {bit_identical!r}"
-            )
+        for name, value in ("bit_identical", bit_identical), ("holds_experts", holds_experts):
+            if value not in (False, True):
+                raise ValueError(f"serry.transformers: {name} must be True or False, but is {value!r}")
         if any(layer.attached for layer in layers):
             raise ValueError("serry.transformers: the model has been parallelized already")
         devices = {t.device for layer in layers for t in layer.tensors()}
@@ -59,7 +60,7 @@ class Experts:
             )
         _adapters.adopt_all(model)
         self._state, self._coordinator = State(model, layers), coordinator()
-        self._model = self._coordinator.add(self._state, Options(replicas, bool(bit_identical)))
+        self._model = self._coordinator.add(self._state, Options(replicas, bool(bit_identical)), bool(holds_experts))
         self._team, self._guard = self._coordinator.team, _training.Guard(self._state)
         for index, layer in enumerate(layers):
             layer.attach(_operator.forward_of(functools.partial(self._run, index), layer.signature))
@@ -81,7 +82,7 @@ class Experts:
 
     @property
     def ranks(self) -> tuple[int, ...]:
-        """The ranks that had experts after the last repair. They are equal on all survivors."""
+        """The ranks that took part in the last repair, with or without experts. They are equal on all survivors."""
         return tuple(self._model.repairer.placement)
 
     @property
@@ -107,6 +108,16 @@ class Experts:
         """
         self._coordinator.check_member()
         return self._model.epoch != UNFILLED and not self._model.missing()
+
+    def drain(self) -> None:
+        """Makes this rank leave the world at the end of its :meth:`serving` block, after the others have got its experts.
+
+        It never waits, and any thread or a signal handler may call it. While the others cannot do without this rank,
+        it goes on serving them, until they have finished too. It applies to all models of the process.
+        """
+        if self._state.trains:
+            raise RuntimeError("serry.transformers: drain is for serving; to leave a training, end the process after a step")
+        self._coordinator.wants_drain = True
 
     def _refuse_in_block(self, what: str) -> None:
         if self._coordinator.blocks.has(self._model.index) and self._team.size > 1:

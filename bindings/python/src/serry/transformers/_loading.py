@@ -21,10 +21,11 @@ from ._layer import layers_of, replace_data
 
 
 @contextlib.contextmanager
-def own_experts(replicas: int = 2) -> Iterator[None]:
+def own_experts(replicas: int = 2, *, holds_experts: bool = True) -> Iterator[None]:
     """Inside this block, from_pretrained reads only this rank's experts. The model cannot run before :func:`parallelize`.
 
     It waits for no other rank. Without a default group, it takes this rank from the variables RANK and WORLD_SIZE.
+    Give it the arguments of :func:`parallelize`.
     """
     replicas = _checks.number("serry.transformers: replicas", replicas, 1)
     try:
@@ -38,8 +39,8 @@ def own_experts(replicas: int = 2) -> Iterator[None]:
         if load_config.hf_quantizer is not None:
             raise ValueError("serry.transformers: own_experts cannot load a quantized model; load it whole")
         layers = layers_of(model)
-        mine = _placement.place(layers[0].experts, size, replicas, dict.fromkeys(range(size), 0))[rank] or [0]
-        experts, others = _narrow(model, state_dict, load_config, mine)
+        mine = _placement.first_guess(layers[0].experts, rank, size, replicas) if holds_experts else []
+        experts, others = _narrow(model, state_dict, load_config, mine or [0])
         for layer in layers:
             layer.module.forward = _refuse
         for part in _saving.parts_with(model, "save_pretrained"):

@@ -31,13 +31,15 @@ Tokens = tuple[torch.Tensor, torch.Tensor, torch.Tensor]
 class Model:
     """Keeps the buffer's placement equal to what the ranks hold. A loss raises in the buffer, so that a round follows before any repeat."""
 
-    def __init__(self, index: int, team: Team, buffer: Buffer, state: State, options: Options) -> None:
+    def __init__(self, index: int, team: Team, buffer: Buffer, state: State, options: Options, holds: bool) -> None:
         self.index, self.buffer, self.state = index, buffer, state
         self._team, self._options = team, options
         buffer._channel.gradients.take()  # Experts.reduce_gradients sums them, and its guard insists on that
-        self.repairer = Repairer(team, state, options, buffer._joined)
+        self.repairer = Repairer(team, state, options, buffer._joined, holds)
         self.epoch = UNFILLED
         """Of the placement."""
+        self.is_outdated = False
+        """A drain has been granted since the last repair."""
         self.step: tuple[int, tuple[int, ...]] | None = None
         """The epoch and the ranks with which the open step of the training began."""
         self._step_failed = False
@@ -47,7 +49,7 @@ class Model:
         facts = {
             Status.PRESENT: True,
             Status.UNFILLED: self.epoch == UNFILLED,
-            Status.STALE: self.epoch != self._team.epoch,
+            Status.STALE: self.epoch != self._team.epoch or self.is_outdated,
             Status.TRAINS: self.state.trains,
             Status.HAS_OPTIMIZER: bool(self.state.kept),
         }
@@ -63,14 +65,14 @@ class Model:
         if not self.repairer.missing:
             placement = self.repairer.placement
             slots = max(map(len, placement.values()))
-            held = (placement.get(rank, ()) for rank in range(self._team.size))
+            held = (placement.get(rank, ()) for rank in range(self._team.admitted))
             self.buffer.set_placement([[*experts, *[-1] * slots][:slots] for experts in held])
             self._holders = holders_of(self.state.layers[0].experts, placement)
             # A loss fails one step of the buffer, and that must not be one of the model.
             nothing = self.no_tokens(Call(Kind.INFER, hidden=1, top_k=1, dtype=1))
             with contextlib.suppress(RankLost), torch.no_grad():
                 self.buffer.run(*nothing, lambda rows, _: rows, layer=0)
-        self.epoch = self._team.epoch
+        self.epoch, self.is_outdated = self._team.epoch, False
 
     def missing_without(self, ranks: Collection[int]) -> list[int]:
         """Returns the experts that would have no replica if some ranks of the last round left."""
@@ -87,7 +89,7 @@ class Model:
         """Raises SourceLost if none of the ranks of the last round has some expert."""
         team = self._team
         if missing := self.missing():
-            lost = tuple(rank for rank in range(team.size) if rank not in team.ranks)
+            lost = tuple(rank for rank in range(team.admitted) if rank not in team.ranks)
             cause = f"after the loss of the ranks {list(lost)}" if lost else "and no replacement has them"
             trains = self.state.trains or self.repairer.others_train
             advice = "Restart from the last checkpoint" if trains else "Start those ranks again"
@@ -129,7 +131,8 @@ class Model:
         return Call(Kind.INFER, self.index, layer, adapters, *shape, autocast)
 
     def experts_for(self, call: Call) -> Retrying:
-        return Retrying(functools.partial(self.state.layers[call.layer].compute, call.adapters, self._options.bit_identical))
+        compute, exact = self.state.layers[call.layer].compute, self._options.bit_identical
+        return Retrying(functools.partial(compute, call.adapters, exact, capacity=self._team.size))
 
     def differentiate(self, call: Call, tokens: Tokens) -> torch.Tensor:
         """Runs a layer's step with gradients. A bad batch fails it on all ranks, since they share the update."""
@@ -163,7 +166,7 @@ class Model:
         team = self._team
         if self.epoch != team.epoch:  # the placement may have lost ranks
             return None
-        speeds = [100 * (rank in self.repairer.placement) for rank in range(team.size)]
+        speeds = [100 * (rank in self.repairer.placement) for rank in range(team.admitted)]
         return _balance.choose(team.rows(len(self._holders)), self._holders, speeds)
 
     def no_tokens(self, call: Call) -> Tokens:

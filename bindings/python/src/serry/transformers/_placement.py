@@ -10,7 +10,7 @@ Holdings = Mapping[int, Sequence[int]]
 
 
 def place(experts: int, size: int, replicas: int, hosts: Mapping[int, Hashable]) -> Holdings:
-    """Returns the placement for the active ranks, which are the keys of hosts. size counts the lost ranks too.
+    """Returns the placement for the active ranks that hold experts, which are the keys of hosts. size counts all others too.
 
     Each expert has home ranks, which keep it for as long as they live, so a loss moves little. Replicas go to different hosts, as far as
     that gives no rank more than its share.
@@ -44,6 +44,11 @@ def place(experts: int, size: int, replicas: int, hosts: Mapping[int, Hashable])
                 add(moved, roomy)
             add(expert, chosen)
     return {rank: sorted(found) for rank, found in held.items()}
+
+
+def first_guess(experts: int, rank: int, size: int, replicas: int) -> Sequence[int]:
+    """Returns the experts that a rank gets if all ranks are active, hold experts, and share a host."""
+    return place(experts, size, replicas, dict.fromkeys(range(size), 0))[rank]
 
 
 def copies(have: Holdings, want: Holdings) -> dict[tuple[int, int], list[int]]:

@@ -48,6 +48,8 @@ class _Report(NamedTuple):
     merged: int
     """A checksum of which adapters are merged into its experts."""
     host: int
+    holds: int
+    """It is to hold experts."""
     replicas: int
     bit_identical: int
 
@@ -55,13 +57,15 @@ class _Report(NamedTuple):
 class Repairer:
     """Moves the experts of one model. A repair changes nothing until all its copies have arrived on all ranks."""
 
-    def __init__(self, team: Team, state: State, options: Options, replacement: bool) -> None:
+    def __init__(self, team: Team, state: State, options: Options, replacement: bool, holds: bool) -> None:
+        self.holds, self.leaves = holds, False
+        """This rank was asked to hold experts, and it is now handing them over for a drain."""
         self._team, self._state, self._options, self._replacement = team, state, options, replacement
         self._current = False
         self._loaded = set(state.layers[0].held)  # until then, the rows that came from the program's files
         self._weights: int | None = None
-        homes = _placement.place(state.layers[0].experts, team.size, options.replicas, dict.fromkeys(range(team.size), 0))
-        self._checkpoint = Checkpoint(state, [] if replacement else homes[team.rank])
+        share = _placement.first_guess(state.layers[0].experts, team.rank, team.admitted, options.replicas)
+        self._checkpoint = Checkpoint(state, [] if replacement else share)
         self._reader = Reader(team, self._checkpoint)
         self.placement: Holdings = {}
         self.missing: list[int] = []
@@ -103,16 +107,24 @@ class Repairer:
         newcomers = [rank for rank, report in reports.items() if not report.current]
         early = [rank for rank in newcomers if source is not None and _is_early(reports[rank], reports[source])]
         early = [rank for rank in early if not have[rank]]
-        want = self._place(reports)
+        want, is_start = self._place(reports), source is None and bool(have)
+        if not any(want.values()):
+            if is_start and len(reports) == team.admitted:
+                raise ValueError("serry.transformers: no rank holds experts; leave out holds_experts=False on some")
+            self.missing = list(range(state.layers[0].experts))
+            return
         if early:
             want = {**want, **self._place({rank: reports[rank] for rank in reports if rank not in early})}
         with self._writing():
             if len({report.merged for report in reports.values()}) > 1:  # a copy would have the wrong adapters in it
                 for layer in state.layers:
                     layer.adapters.unmerge()
-            if (found := self._read_missing(reports)) is None:
+            if (found := self._read_missing(reports, is_start)) is None:
                 return
             read, reread = found
+            if is_start:  # some checksums may have been left to ranks that hold no experts
+                self._checkpoint.complete()
+                self._checkpoint.learn(team.gather(self._checkpoint.checksums))
             have = {rank: [*have[rank], *read.get(rank, ())] for rank in have}
             self.missing = []
             if source is not None and newcomers:
@@ -121,12 +133,16 @@ class Repairer:
         self.placement, self.provisional = want, team.rank in early
         self._current, self._loaded = not self.provisional, set()
 
-    def _read_missing(self, reports: dict[int, _Report]) -> tuple[Holdings, Rows] | None:
-        """Reads the missing experts from the model's files, as Reader.read does."""
+    def _read_missing(self, reports: dict[int, _Report], is_start: bool) -> tuple[Holdings, Rows] | None:
+        """Reads the missing experts from the model's files, as Reader.read does.
+
+        At the start, experts are missing if own_experts has left them to ranks that hold none.
+        """
         if not self.missing:
             return {}, {}
-        changed = [report.trains or report.loads for report in reports.values() if report.current]
-        if not changed or any(changed) or not self._checkpoint.covers(self.missing):
+        changed = [report.trains or report.loads for report in reports.values() if report.current or is_start]
+        readers = {rank: report.host for rank, report in reports.items() if report.holds}
+        if not changed or any(changed) or not self._checkpoint.covers(self.missing, is_start):
             return None
         has_changed = self._current and self._checkpoint.has_changed()
         if has_changed:
@@ -134,7 +150,7 @@ class Repairer:
             _log.warning(text, self._team.rank)
         if [1] in self._team.gather([has_changed]):
             return None
-        return self._reader.read(self.missing, {rank: report.host for rank, report in reports.items()})
+        return self._reader.read(self.missing, readers)
 
     @contextlib.contextmanager
     def _writing(self) -> Iterator[None]:
@@ -150,15 +166,18 @@ class Repairer:
         )
         progress = state.trains, in_loop, bool(state.kept), self._weights or 0, layer.loads
         merged = zlib.crc32(repr([each.adapters.merged() for each in state.layers]).encode())
-        own = _Report(self._current, self._replacement, *progress, merged, host, *self._options)
+        holds = self.holds and not self.leaves
+        own = _Report(self._current, self._replacement, *progress, merged, host, holds, *self._options)
         table = team.gather([*own, *map(held.__contains__, range(layer.experts)), *self._checkpoint.checksums])
         reports = {rank: _Report(*table[rank][: len(own)]) for rank in team.ranks}
         self._checkpoint.learn(table[rank][-layer.experts :] for rank in reports)
         return reports, {rank: [e for e in range(layer.experts) if table[rank][len(own) + e]] for rank in reports}
 
     def _place(self, reports: dict[int, _Report]) -> Holdings:
-        hosts = {rank: report.host for rank, report in reports.items()}
-        return _placement.place(self._state.layers[0].experts, self._team.size, self._options.replicas, hosts)
+        hosts = {rank: report.host for rank, report in reports.items() if report.holds}
+        experts, replicas = self._state.layers[0].experts, self._options.replicas
+        placed = _placement.place(experts, self._team.admitted, replicas, hosts) if hosts else {}
+        return {rank: placed.get(rank, []) for rank in reports}
 
     def _move(self, plan: dict[tuple[int, int], list[int]], mine: Sequence[int], reread: Rows) -> None:
         team, state, held = self._team, self._state, self._state.layers[0].held

@@ -70,6 +70,10 @@ class Call(NamedTuple):
     """See Sweep."""
     impatient: int = 0
     """A call in a block has waited long enough for the other ranks to make it too."""
+    drains: int = 0
+    """If not 0, the rank wants to hand its experts over and leave, and so many ranks must stay."""
+    holds: int = 0
+    """It was asked to hold experts."""
 
     @property
     def key(self) -> tuple[int, ...]:
@@ -93,6 +97,8 @@ class Decision(NamedTuple):
     may_repair: bool
     may_forgive: bool
     """All ranks are at the same place of their programs, so they can use the default group."""
+    leaving: Collection[int]
+    """The ranks whose drains are granted."""
 
 
 class Sweep:
@@ -134,7 +140,20 @@ def decide(calls: Mapping[int, Call]) -> Decision:
         admits=between_steps and any(call.sees_newcomer for call in everyone),
         may_repair=first.kind <= Kind.START or first.kind == Kind.NEXT_STEP or serves,
         may_forgive=outside_step and all(call.key == first.key and call.forgives for call in everyone),
+        leaving=_grant_drains(calls) if serves and between_steps else (),
     )
+
+
+def _grant_drains(calls: Mapping[int, Call]) -> list[int]:
+    """Grants as many as leave enough ranks, and one for the experts. If all ranks drain, they just finish."""
+    asking = [rank for rank, call in calls.items() if call.drains]
+    leaving: list[int] = []
+    for rank in asking if len(asking) < len(calls) else ():
+        staying = [call for other, call in calls.items() if other != rank and other not in leaving]
+        has_room = not calls[rank].holds or any(call.holds for call in staying)
+        if has_room and len(staying) >= calls[rank].drains:
+            leaving.append(rank)
+    return leaving
 
 
 def _first(calls: Collection[Call]) -> Call:

@@ -29,7 +29,7 @@ def choose_writer(team: Team, is_main: bool, calls: bool = True) -> int | None:
     """Returns the lowest rank with is_main_process. If that may have been lost, another caller takes its place."""
     table = team.gather([is_main, calls])
     callers = [rank for rank in team.ranks if table[rank][1]]
-    substitute = callers[0] if len(team.ranks) < team.size else None
+    substitute = callers[0] if len(team.ranks) < team.admitted else None
     return next((rank for rank in callers if table[rank][0]), substitute)
 
 
