@@ -152,7 +152,7 @@ class Service:
     def start(self, node, attention):
         flags = f"--nnodes 3:6 --node-rank {node} --rdzv node0:29500 --run-id split --max-restarts 3 --grace 10m"
         program = [sys.executable, PROBE, self.hosts.folder, EXAMPLE, "--model", self.model, "--attention", attention]
-        command = ["env", "OMP_NUM_THREADS=1", test_hosts.SERRY, "run", *flags.split(), "--", *program]
+        command = ["env", "OMP_NUM_THREADS=1", "HF_HUB_OFFLINE=1", test_hosts.SERRY, "run", *flags.split(), "--", *program]
         self.launchers[node] = self.hosts.start(node, *command)
         if attention:
             self.answers[node] = []
@@ -198,6 +198,13 @@ class Service:
         os.kill(pid, signal.SIGKILL)
         self.wait(lambda: self.pid(node) != pid)
 
+    def close(self):
+        """Stops all hosts together, because the last three may not drain one by one."""
+        self.ended.set()
+        self.may_fail.update(self.launchers)
+        for launcher in self.launchers.values():
+            launcher.terminate()
+
     def drain(self, node):
         self.may_fail.add(node)
         launcher = self.launchers.pop(node)
@@ -229,9 +236,7 @@ def test_the_example_under_kills_growth_and_drains(name, tmp_path):
     with subprocess.Popen([sys.executable, "-c", PLAIN, model, prompt], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as plain:
         assert plain.stdout.readline()
         whole = resident_mib(plain.pid)
-    with test_hosts.created("ipv4", tmp_path, 5) as hosts, pytest.MonkeyPatch.context() as patch:
-        patch.setenv("HF_HUB_OFFLINE", "1")
-        service = Service(hosts, model, prompt)
+    with test_hosts.created("ipv4", tmp_path, 5) as hosts, contextlib.closing(Service(hosts, model, prompt)) as service:
         for node in range(3):
             service.start(node, attention=int(node == 0))
         service.has("0-2")
@@ -248,7 +253,6 @@ def test_the_example_under_kills_growth_and_drains(name, tmp_path):
         service.drain(3)
         service.has("0-1,4")
         own = resident_mib(first)
-        service.ended.set()
         assert service.pid(0) == first and not service.failures
     assert len({answer for found in service.answers.values() for answer in found}) == 1, service.answers
     records = [path.read_text().split() for path in tmp_path.glob("logits*")]
