@@ -51,8 +51,8 @@ func elasticConfig(c *C.serry_elastic_config) (cfg elastic.Config, err error) {
 	for layer := range cfg.Layers {
 		var arrays [][]byte
 		for i, a := range all[layer*int(c.arrays):][:c.arrays] {
-			if a.data == nil || uint64(a.slot_bytes) > math.MaxInt/uint64(c.slots) || onHost("weights", (*C.char)(a.data)) != nil {
-				return cfg, refuse(C.SERRY_ERR_ARGUMENT, "serry_elastic_new: array %d of layer %d in weights must be host memory", i, layer)
+			if a.data == nil || uint64(a.slot_bytes) > math.MaxInt/uint64(c.slots) {
+				return cfg, refuse(C.SERRY_ERR_ARGUMENT, "serry_elastic_new: array %d of layer %d in weights is NULL or too large", i, layer)
 			}
 			arrays = append(arrays, array[byte]((*C.char)(a.data), int(a.slot_bytes)*cfg.Slots))
 		}
@@ -77,7 +77,7 @@ func goElasticNew(handle C.serry_ep, config C.elastic_config_in, id *C.serry_ela
 			return err
 		}
 		*id = 0
-		r, ctx := &repairer{layer: l, layers: int(c.layers), experts: int(c.experts)}, &patience{}
+		r, ctx := &repairer{layer: l, layers: int(c.layers), experts: int(c.experts)}, l.context()
 		r.original = l.buf.Config().Placement
 		r.group, _, err = l.g.Internal(portKey).Private(ctx, "repair")
 		if err != nil {
@@ -125,9 +125,9 @@ func goElasticSync(id C.serry_elastic, status *C.serry_elastic_status, e *C.serr
 		if err := first(given("serry_elastic_sync", "status", status), sized(status)); err != nil {
 			return err
 		}
-		s, err := r.manager.Sync(&patience{})
+		s, err := r.manager.Sync(r.context())
 		for errors.As(err, new(*pg.RankLost)) {
-			s, err = r.manager.Sync(&patience{})
+			s, err = r.manager.Sync(r.context())
 		}
 		if errors.Is(err, elastic.ErrIncompatible) {
 			return asArgument(err)

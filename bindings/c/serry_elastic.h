@@ -28,7 +28,11 @@ SERRY_API int serry_ep_load_experts(serry_ep ep, const char *name, serry_error *
 
 typedef uint64_t serry_elastic;
 
-/* One weight array of a layer, [slots][slot_bytes] in host memory. An expert has the same slot in all arrays of its layer. */
+/* One weight array of a layer, [slots][slot_bytes]. An expert has the same slot in all arrays of its layer.
+ *
+ * Arrays may be on one GPU, which has run on a simulated driver only. The program then uses them on the stream that
+ * serry_ep_set_stream has named at serry_elastic_new and at each serry_elastic_sync. A slot is reused only after the work
+ * on that stream. load must wait for its writes, unless they are on the legacy default stream. */
 typedef struct serry_elastic_array {
   void *data;
   uint64_t slot_bytes;

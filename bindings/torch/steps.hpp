@@ -101,17 +101,18 @@ class Steps {
     return started_ - before_entry_ + 1;
   }
 
+  // follow tells the library the current stream. Nothing else may do so, because this remembers the last one.
+  void follow(c10::Device device) {
+    const auto stream = stream_handle(current_stream(device));
+    if (stream != stream_ && lib.ep_set_stream(root_, stream, nullptr) == SERRY_OK) stream_ = stream;
+  }
+
   const py::handle channel;
   const c10::intrusive_ptr<Backend> backend;
   const bool lends; // other ranks read a combine of a step's own memory in place. Otherwise only one with zero_copy
   std::shared_ptr<SumMemory> sums = std::make_shared<SumMemory>();
 
  private:
-  void follow(c10::Device device) {
-    const auto stream = stream_handle(current_stream(device));
-    if (stream != stream_ && lib.ep_set_stream(root_, stream, nullptr) == SERRY_OK) stream_ = stream;
-  }
-
   // sweep lets go of what the library no longer uses, and calls the functions that have waited for rows.
   void sweep() {
     std::vector<std::pair<std::shared_ptr<StepState>, std::function<void()>>> due;

@@ -143,6 +143,7 @@ template <class Mask> void bind_steps(py::module_& m, Mask mask) {
       .def("refuse_any", [](Steps& steps, const char* why) { steps.root(), steps.call_on_all(SERRY_STEPS_REFUSE_ANY, why); })
       .def("skip_all", [](Steps& steps) { steps.call_on_all(SERRY_STEPS_SKIP_ALL); })
       .def("finish_combines", [](Steps& steps) { steps.call_on_all(SERRY_STEPS_FINISH_COMBINES); })
+      .def("follow", &Steps::follow)
       .def("drain", [](Steps& steps) { steps.call_on_all(SERRY_STEPS_DRAIN); })
       .def("closed", &Steps::closed)
       .def("has_hooks", &Steps::has_hooks)

@@ -80,6 +80,10 @@ type Config struct {
 	// layer, such as one for each weight tensor. Each array has room for Slots experts of equal size. An expert has the same slot in all
 	// arrays of its layer (Manager.Slot), and a rank never holds more than Slots experts. Loaded lists the experts that the program has
 	// already put into the first slots of every layer.
+	//
+	// Arrays may be on one GPU, which has run on a simulated driver only. The contexts of New and Sync then name the
+	// stream on which the program uses them (cuda.WithStream). A slot is reused only after the work that is on that
+	// stream in the Sync after its expert has gone. LoadSlot must wait for its writes, unless they are on the default stream.
 	Arrays [][][]byte
 	Loaded []int
 	// LoadSlot reads an expert from storage into a free slot of all Arrays of its layer. The Manager calls it for experts
@@ -231,6 +235,10 @@ func newManager(ctx context.Context, g *pg.Group, cfg Config) (_ *Manager, err e
 	if err := cfg.check(g); err != nil {
 		return nil, err
 	}
+	device, err := deviceOf(cfg.Arrays)
+	if err != nil {
+		return nil, err
+	}
 	cfg.Log = cmp.Or(cfg.Log, g.Internal(portKey).Log())
 	cfg.BytesPerSecond, cfg.Tolerance = cmp.Or(cfg.BytesPerSecond, DefaultBytesPerSecond), cmp.Or(cfg.Tolerance, DefaultTolerance)
 	cfg.RebalanceEvery = cmp.Or(cfg.RebalanceEvery, DefaultRebalanceEvery)
@@ -247,6 +255,8 @@ func newManager(ctx context.Context, g *pg.Group, cfg Config) (_ *Manager, err e
 		m.speed = speedometer{meter: g.Internal(portKey).Work(), now: time.Now, counts: make([]int64, n)}
 	}
 	m.store = newStore(&m.cfg, m.engine)
+	m.store.gpu = gpuOrder{device: device, limit: g.Options().Timeout}
+	m.store.gpu.follow(ctx)
 	m.self = member{
 		id: newID(), layers: cfg.Layers, experts: cfg.Experts, minReplicas: max(cfg.Replicas, 2), tolerance: cfg.Tolerance, slots: min(cfg.Slots, cfg.Experts),
 		format: cfg.Format, weights: cfg.WeightsVersion, usesArrays: cfg.Arrays != nil, avoidsSlow: cfg.AvoidSlowRanks,

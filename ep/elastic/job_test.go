@@ -32,7 +32,7 @@ import (
 const jobRanks, jobExperts, jobTokens, jobTopK, rowTime = 6, 48, 32, 4, 500 * time.Microsecond
 
 func TestMain(m *testing.M) {
-	harness.Main(m, map[string]harness.Program{"rank": runJobRank, "sync": runSyncRank})
+	harness.Main(m, map[string]harness.Program{"rank": runJobRank, "sync": runSyncRank, "gpu": runGPURank})
 }
 
 func need[T any](v T, err error) T {

@@ -1,6 +1,7 @@
 package elastic
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -44,7 +45,7 @@ func (m memory) size() (n int) {
 	return n
 }
 
-func (m memory) checksum() uint32 { return verified.Sum(0, m.parts...) }
+func (m memory) checksum() (uint32, error) { return verified.SumAnywhere(0, m.parts...) }
 
 // store holds this rank's experts, registered for peers to read. An expert enters it only when it is complete and verified. mu guards
 // held, which the worker adds to. The Manager's goroutine owns serving and retired.
@@ -53,6 +54,10 @@ type store struct {
 	engine *transfer.Engine
 
 	arrays *arrays // nil without Config.Arrays
+	gpu    gpuOrder
+
+	open     context.Context // ends in close
+	stopOpen context.CancelFunc
 
 	serving    []memory    // the experts that the program sees, by replica.index; only Sync changes it
 	retired    []held      // experts that the placement no longer has on this rank; the next Sync frees them
@@ -80,7 +85,9 @@ type held struct {
 
 func newStore(cfg *Config, engine *transfer.Engine) *store {
 	n := cfg.Layers * cfg.Experts
-	return &store{cfg: cfg, engine: engine, arrays: newArrays(cfg), serving: make([]memory, n), held: make([]*held, n)}
+	s := &store{cfg: cfg, engine: engine, arrays: newArrays(cfg), serving: make([]memory, n), held: make([]*held, n)}
+	s.open, s.stopOpen = context.WithCancel(context.Background())
+	return s
 }
 
 func (s *store) index(layer, expert int) int { return layer*s.cfg.Experts + expert }
@@ -98,11 +105,17 @@ func (s *store) alloc(ctx context.Context, index, n int) (memory, error) {
 	}
 	b, err := s.cfg.Alloc(n)
 	m := memory{parts: [][]byte{b}}
-	if err == nil && len(b) != n {
-		s.free(index, m)
-		return memory{}, fmt.Errorf("Config.Alloc returned %d bytes, want %d", len(b), n)
+	if err != nil {
+		return memory{}, err
 	}
-	return m, err
+	if len(b) != n {
+		err = fmt.Errorf("Config.Alloc returned %d bytes, want %d", len(b), n)
+	}
+	if err = cmp.Or(err, requireHost(b)); err != nil {
+		s.free(index, m)
+		return memory{}, err
+	}
+	return m, nil
 }
 
 func (s *store) free(index int, m memory) {
@@ -126,12 +139,19 @@ func (s *store) load(ctx context.Context, index int) (memory, error) {
 		})
 		if err == nil && m.size() == 0 {
 			err = errors.New("it has no bytes")
+		} else if err == nil {
+			if err = requireHost(m.parts[0]); err != nil {
+				s.free(index, m)
+			}
 		}
 	} else if s.cfg.LoadSlot != nil {
 		if m, err = s.arrays.take(ctx, layer); err != nil {
 			return memory{}, err
 		}
-		if err = guarded(func() error { return s.cfg.LoadSlot(ctx, layer, expert, m.slot) }); err != nil {
+		err = guarded(func() error { return s.cfg.LoadSlot(ctx, layer, expert, m.slot) })
+		if late := s.gpu.await(0); late != nil { // its copies may still run, so the slot stays taken
+			err = late
+		} else if err != nil {
 			s.free(index, m)
 		}
 	}
@@ -202,7 +222,7 @@ func (s *store) loadAll(ctx context.Context, experts []int) error {
 		for _, e := range experts {
 			m, err := s.load(ctx, s.index(layer, e))
 			if err == nil {
-				err = s.add(s.index(layer, e), m, m.checksum())
+				err = s.addLoaded(s.index(layer, e), m)
 			}
 			if err = errors.Join(err, ctx.Err()); err != nil {
 				return err
@@ -214,16 +234,27 @@ func (s *store) loadAll(ctx context.Context, experts []int) error {
 
 // adoptLoaded adds the experts that the program has put into its arrays.
 func (s *store) adoptLoaded() error {
+	if err := s.gpu.await(s.gpu.stream); err != nil { // the program may also still be clearing the free slots
+		return err
+	}
 	for layer := range s.cfg.Layers {
 		for slot, e := range s.cfg.Loaded {
 			s.arrays.mark(layer, slot, slotUsed)
-			m := s.arrays.at(layer, slot)
-			if err := s.add(s.index(layer, e), m, m.checksum()); err != nil {
+			if err := s.addLoaded(s.index(layer, e), s.arrays.at(layer, slot)); err != nil {
 				return err
 			}
 		}
 	}
 	return nil
+}
+
+func (s *store) addLoaded(index int, m memory) error {
+	sum, err := m.checksum()
+	if err != nil {
+		s.free(index, m)
+		return fmt.Errorf("%s: %w", s.name(index), err)
+	}
+	return s.add(index, m, sum)
 }
 
 // add puts an expert that the store does not hold yet into it. The store owns the memory from then on.
@@ -232,7 +263,8 @@ func (s *store) add(index int, m memory, checksum uint32) error {
 	for _, part := range m.parts {
 		key, err := s.engine.Register(part, transfer.RegionOptions{ReadOnly: true})
 		if err != nil {
-			s.discard(h)
+			s.unregister(h)
+			s.free(index, m)
 			return fmt.Errorf("%s: %w", s.name(index), err)
 		}
 		h.keys = append(h.keys, key)
@@ -244,11 +276,10 @@ func (s *store) add(index int, m memory, checksum uint32) error {
 	return nil
 }
 
-func (s *store) discard(h held) {
+func (s *store) unregister(h held) {
 	for _, key := range h.keys {
 		_ = s.engine.Unregister(key) // it fails only if the engine is closed, which has unregistered everything
 	}
-	s.free(h.index, h.memory)
 }
 
 func (s *store) has(index int) bool {
@@ -288,11 +319,16 @@ func (s *store) serve(list []int, only bool) {
 	}
 }
 
-// freeRetired frees in the background, because that waits for the peers that are reading the experts.
-func (s *store) freeRetired() {
+// freeRetired frees in the background, because that waits for the peers that are reading the experts, and for the
+// GPU's work on them. After an error, the experts stay retired.
+func (s *store) freeRetired() error {
 	retired := s.retired
 	if len(retired) == 0 {
-		return
+		return nil
+	}
+	lastUse, err := s.gpu.mark(s.gpu.stream)
+	if err != nil {
+		return err
 	}
 	for _, h := range retired {
 		s.serving[h.index] = memory{}
@@ -300,24 +336,35 @@ func (s *store) freeRetired() {
 	s.retired = nil
 	s.freeing.Go(func() {
 		defer bug.Caught()
+		unfinished := outwait(s.open, lastUse)
 		for _, h := range retired {
-			s.discard(h)
+			s.unregister(h)
+			if unfinished == nil {
+				s.free(h.index, h.memory)
+			} else { // the GPU has failed, or the store is closed
+				s.arrays.mark(h.index/s.cfg.Experts, h.memory.slot, slotUsed)
+			}
 		}
 	})
+	return nil
 }
 
 // rewrite drops the experts that are not in service, calls write for the others, and computes their checksums again.
 func (s *store) rewrite(write func() error) error {
-	s.freeRetired()
+	if err := cmp.Or(s.gpu.await(s.gpu.stream), s.freeRetired()); err != nil {
+		return err
+	}
 	s.serve(slices.DeleteFunc(indices(s.replicas()), func(index int) bool { return s.serving[index].parts == nil }), true)
-	s.freeRetired()
+	if err := s.freeRetired(); err != nil {
+		return err
+	}
 	s.freeing.Wait()
-	err := write()
+	err := cmp.Or(write(), s.gpu.await(s.gpu.stream))
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, h := range s.held {
-		if h != nil {
-			h.checksum = h.memory.checksum()
+		if h != nil && err == nil {
+			h.checksum, err = h.memory.checksum()
 		}
 	}
 	return err
@@ -328,6 +375,8 @@ func (s *store) close() {
 	defer s.loading.Unlock()
 	s.unpublish(0)
 	s.serve(nil, true)
-	s.freeRetired()
+	s.stopOpen()
+	s.gpu.device = nil // no slot is used again, so nothing waits for the GPU
+	_ = s.freeRetired()
 	s.freeing.Wait()
 }

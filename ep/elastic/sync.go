@@ -28,7 +28,10 @@ func (m *Manager) Sync(ctx context.Context) (Status, error) {
 	if m.refusal != nil {
 		return Status{}, m.refusal
 	}
-	m.store.freeRetired()
+	m.store.gpu.follow(ctx)
+	if err := m.store.freeRetired(); err != nil {
+		return Status{}, fmt.Errorf("elastic: %w", err)
+	}
 	m.status.Changed = false
 	m.drain.beforeSync()
 	due, err := m.poll(ctx)

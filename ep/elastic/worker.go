@@ -270,11 +270,14 @@ func (w *worker) load(ctx context.Context, index int) (_ memory, sum uint32, err
 	if err != nil {
 		return memory{}, 0, err
 	}
-	sum = loaded.checksum()
-	if want.state >= current && !want.matches(loaded.size(), sum) {
-		w.store.free(index, loaded)
-		return memory{}, 0, fmt.Errorf("%s in storage differs from the weights that the group has served; "+
+	sum, err = loaded.checksum()
+	if err == nil && want.state >= current && !want.matches(loaded.size(), sum) {
+		err = fmt.Errorf("%s in storage differs from the weights that the group has served; "+
 			"store the present version of the model", name)
+	}
+	if err != nil {
+		w.store.free(index, loaded)
+		return memory{}, 0, err
 	}
 	return loaded, sum, nil
 }

@@ -4,9 +4,11 @@ import contextlib
 import functools
 import os
 import signal
+import time
 
 import gpu_torch
 import pytest
+import ranks
 import serry
 import torch
 from test_gpu import late, run  # noqa: F401
@@ -322,3 +324,43 @@ def broken_gpu(rank, device, how):
 @pytest.mark.parametrize("how", ["before", pytest.param("during", marks=gpu_torch.simulated)])
 def test_sticky_error_takes_one_rank_out(run, how):  # noqa: F811
     run(functools.partial(broken_gpu, how=how), 3)
+
+
+def repairs_on_the_gpu(rank, device):
+    """Expert e is all e + 1, and is written late. Rank 2 dies; some of its experts are copied, and others loaded."""
+    buffer, mine = serry.ep.Buffer(num_experts=EXPERTS, on_failure="rerun", strict=True), torch.zeros(4, HIDDEN)
+    for slot, expert in enumerate(buffer.local_experts()):
+        mine[slot] = expert + 1
+    weights = late(mine, device)
+
+    def load(_, expert, slot):
+        weights[slot].copy_(torch.full((HIDDEN,), expert + 1.0).to(device))
+
+    def experts(slots, rows, counts):
+        own = weights.cpu()[slots].repeat_interleave(torch.tensor(counts, dtype=torch.long), 0)
+        return (rows.cpu() * own).to(device)
+
+    def step(scale):
+        ids, x = torch.arange(EXPERTS)[:, None], torch.ones(EXPERTS, HIDDEN)
+        compute = functools.partial(experts, repair.select())
+        out = buffer.run(x.to(device), ids.to(device), torch.ones(EXPERTS, 1).to(device), compute)[0]
+        assert torch.equal(out.cpu(), x * (ids + 1) * scale)
+
+    def settle(survivors):
+        while repair.sync().busy or sum(map(bool, repair.speeds())) > survivors:
+            time.sleep(0.002)
+
+    repair = serry.ep.Repair(buffer, [weights], load=load)
+    settle(3)
+    step(1)
+    ranks.die_last(2)
+    settle(2)
+    step(1)
+    repair.rewrite(1, lambda: weights.copy_(late(weights.cpu() * 2, device)))
+    settle(2)
+    step(2)
+    repair.close()
+
+
+def test_repair_keeps_weights_on_the_gpu(run):  # noqa: F811
+    run(repairs_on_the_gpu, 3, dead=[2])

@@ -5,9 +5,12 @@ package verified
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/serry-project/serry/internal/base/wire"
+	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/compute/gpucopy"
 	"github.com/serry-project/serry/internal/transport/engineport"
 	"github.com/serry-project/serry/transfer"
 )
@@ -26,13 +29,42 @@ func Sum(sum uint32, parts ...[]byte) uint32 {
 	return sum
 }
 
+// SumAnywhere is Sum for parts that may be on a GPU. It does not wait for any stream's work on them.
+func SumAnywhere(sum uint32, parts ...[]byte) (uint32, error) {
+	var staging []byte
+	defer gpucopy.Release(&staging)
+	for _, part := range parts {
+		d, err := gpu.Locate(part)
+		if d != nil && staging == nil {
+			staging, err = gpucopy.Buffer(d)
+		}
+		if err != nil {
+			return 0, err
+		}
+		if d == nil {
+			sum = Sum(sum, part)
+			continue
+		}
+		for piece := range slices.Chunk(part, len(staging)) {
+			var c gpucopy.Copier
+			c.Copy(d, staging, piece)
+			if err := c.Wait(); err != nil {
+				staging = nil // the copy may still write to it
+				return 0, err
+			}
+			sum = Sum(sum, staging[:len(piece)])
+		}
+	}
+	return sum, nil
+}
+
 // Options modify a Read.
 type Options struct {
 	Patience time.Duration         // how long the peer may send nothing
 	Before   func(bytes int) error // if set, called before each chunk, for pacing and counting
 }
 
-// Read reads the requests into host memory. It returns ErrCorrupt unless their bytes, in order, have the given checksum. After an error the
+// Read reads the requests into host or GPU memory. It returns ErrCorrupt unless their bytes, in order, have the given checksum. After an error the
 // memory's contents are undefined, but Read does not write to it any more.
 func Read(ctx context.Context, peer *transfer.Peer, requests []transfer.Request, checksum uint32, o Options) error {
 	var (
@@ -57,7 +89,10 @@ func Read(ctx context.Context, peer *transfer.Peer, requests []transfer.Request,
 				return err
 			}
 			for _, r := range chunk {
-				sum = Sum(sum, r.Local)
+				var err error
+				if sum, err = SumAnywhere(sum, r.Local); err != nil {
+					return err
+				}
 			}
 			chunk, bytes = chunk[:0], 0
 		}

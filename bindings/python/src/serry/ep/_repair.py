@@ -19,7 +19,7 @@ import torch
 from torch.distributed import DistBackendError
 
 from .._tracing import Group, public, span
-from . import _abi, _checks, _loader
+from . import _abi, _checks, _loader, _streams
 from ._base import BufferBase
 from ._channel import Layers
 from ._errors import Deadlock, reason
@@ -128,7 +128,7 @@ class Repair:
 
     Args:
         buffer: one that knows its number of experts.
-        weights: for each layer, a tensor or a sequence of tensors in host memory, each contiguous and [slots, ...]. An expert has the
+        weights: for each layer, a tensor or a sequence of tensors, each contiguous and [slots, ...]. They may be on one GPU. An expert has the
             same slot in all tensors of its layer. The number of slots may differ between ranks. With 0, the rank only sends tokens.
         loaded: the experts that the first slots of every layer hold already. By default these are buffer.local_experts() at the start,
             and none on a rank without slots, or on a replacement, which fetches its experts from the other ranks.
@@ -177,12 +177,13 @@ class Repair:
                 buffer._refuse_if_captured("a Repair")
                 tensors = _checked(weights)
                 starts_empty = joining or not len(tensors[0][0])
+                self._streams = _streams.Streams(self._channel, itertools.chain(*tensors))
                 held = ([] if starts_empty else buffer.local_experts()) if loaded is None else loaded
                 config = _configure(tensors, buffer.num_experts, held)
                 config.replicas = _checks.number("replicas", replicas, 2, 1024)
                 config.bytes_per_second = _checks.number("bytes_per_second", bytes_per_second, 1, 1 << 62)
                 if load is not None:
-                    self._loading = _loader.Loader(load, weakref.WeakMethod(self._drop))
+                    self._loading = _loader.Loader(self._streams.for_loads(load), weakref.WeakMethod(self._drop))
                     config.load = self._loading.function
                 config.primary_only = bool(primary_only)
                 config.avoid_slow_ranks = bool(avoid_slow_ranks)
@@ -197,6 +198,7 @@ class Repair:
             # It also keeps the memory after a change of a parameter's data.
             self._memory = _checks.Addresses((f"weights[{i}][{j}]", t) for i, layer in enumerate(tensors) for j, t in enumerate(layer))
             self._experts, self._layers = config.experts, [_Layer() for _ in tensors]
+            self._streams.publish()
             self._handle = self._channel.make(_library().serry_elastic_new, self._channel.handle, config)
             buffer._repair = weakref.ref(self)
             self._channel.forget(self._channel.layers)
@@ -228,6 +230,7 @@ class Repair:
         if self._handle and (name := self._memory.moved()):
             self._drop()  # so that no copy uses the freed memory
             raise ValueError(f"serry.ep: the memory of {name} has moved, as after share_memory() or resize_(), so the Repair is closed")
+        self._streams.publish()
         try:
             self._channel.call(_library().serry_elastic_sync, self._open(), s)
         except ValueError as error:
@@ -254,6 +257,7 @@ class Repair:
         if not self._synced:
             raise ValueError("serry.ep: call Repair.sync before Repair.select, and again after each serry.boundary")
         channel, cached, handle = self._channel, self._layers[layer], self._open()
+        self._streams.note()
         if cached.slots is None:
             slots = (c_int32 * self._experts)()
             channel.call(_library().serry_elastic_slots, handle, layer, slots)
@@ -305,6 +309,7 @@ class Repair:
         def guarded(_: int | None) -> None:
             try:
                 write()
+                self._streams.finish()
             except BaseException as error:
                 errors.append(error)
 
@@ -361,14 +366,16 @@ def _checked(weights: Any) -> list[list[torch.Tensor]]:
         if not 1 <= len(layer) <= _MAX_TENSORS or len(layer) != len(layers[0]):
             raise ValueError(f"weights[{i}] has {len(layer)} tensors, but all layers need the same number, from 1 to {_MAX_TENSORS}")
         for j, t in enumerate(layer):
-            if not isinstance(t, torch.Tensor) or not t.is_cpu or t.layout != torch.strided:
+            if not isinstance(t, torch.Tensor) or not (t.is_cpu or t.is_cuda) or t.layout != torch.strided:
                 found = f"on {t.device} with the layout {t.layout}" if isinstance(t, torch.Tensor) else f"a {type(t).__name__}"
-                raise ValueError(f"weights[{i}][{j}] must be a dense tensor in host memory, but is {found}")
+                raise ValueError(f"weights[{i}][{j}] must be a dense tensor in host or CUDA memory, but is {found}")
             if not t.dim() or 0 in t.shape[1:] or not t.is_contiguous():
                 found = f"the shape {list(t.shape)} and the strides {t.stride()}"
                 raise ValueError(f"weights[{i}][{j}] must be contiguous and [slots, ...], but has {found}")
             if len(t) != len(layers[0][0]):
                 raise ValueError(f"weights[{i}][{j}] has {len(t)} slots, but weights[0][0] has {len(layers[0][0])}")
+    if len(gpus := {str(t.device) for layer in layers for t in layer if t.is_cuda}) > 1:
+        raise ValueError(f"weights must be on one GPU, but are on {sorted(gpus)}")
     spans = sorted((t.data_ptr(), t.nbytes, i, j) for i, layer in enumerate(layers) for j, t in enumerate(layer))
     for (start, size, i, j), (following, _, k, n) in itertools.pairwise(spans):
         if start + size > following:

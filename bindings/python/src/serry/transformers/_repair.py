@@ -1,6 +1,6 @@
 """Gives the active ranks their experts: at the start, after a loss, and when a replacement is ready.
 
-Unlike serry.ep.Repair, it makes all ranks wait for the copies. In return the weights may change in each step, may be on a GPU, and move
+Unlike serry.ep.Repair, it makes all ranks wait for the copies. In return the weights may change in each step, and move
 together with their optimizer state.
 """
 
