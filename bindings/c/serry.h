@@ -317,8 +317,7 @@ typedef struct serry_group_config {
   uint64_t existing;       /* not 0, with a name: a replacement only looks for the group, and gets the handle 0 if it has none */
 } serry_group_config;
 
-/* serry_group_new makes a group of some ranks of the parent, [count], numbered in the parent's order. config may be NULL.
- * A group of the world that has a name may include ranks up to the world's capacity. They count as lost until they join. */
+/* serry_group_new makes a group of some ranks of the parent, [count], numbered in the parent's order. config may be NULL. */
 SERRY_API int serry_group_new(serry_group parent, const int32_t *ranks, uint32_t count, const serry_group_config *config,
                               serry_group *group, serry_error *error);
 

@@ -182,7 +182,7 @@ class Service:
     def has(self, members):
         """Waits until these ranks are the members, and each attention rank has answered twice since."""
         command = self.hosts.command(0, test_hosts.SERRY, "status", self.launchers[0].pid)
-        
+
         def active():
             found = re.search(r"active ranks (\S+) of", subprocess.run(command, capture_output=True, text=True).stdout)
             return found and found[1]

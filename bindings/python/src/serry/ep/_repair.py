@@ -128,8 +128,9 @@ class Repair:
 
     Args:
         buffer: one that knows its number of experts.
-        weights: for each layer, a tensor or a sequence of tensors, each contiguous and [slots, ...]. They may be on one GPU. An expert has the
-            same slot in all tensors of its layer. The number of slots may differ between ranks. With 0, the rank only sends tokens.
+        weights: for each layer, a tensor or a sequence of tensors, each contiguous and [slots, ...]. They may be on one GPU.
+            An expert has the same slot in all tensors of its layer. The number of slots may differ between ranks.
+            With 0, the rank only sends tokens.
         loaded: the experts that the first slots of every layer hold already. By default these are buffer.local_experts() at the start,
             and none on a rank without slots, or on a replacement, which fetches its experts from the other ranks.
             With load, pass an empty list: the ranks
