@@ -133,8 +133,7 @@ class Repair:
             With 0, the rank only sends tokens.
         loaded: the experts that the first slots of every layer hold already. By default these are buffer.local_experts() at the start,
             and none on a rank without slots, or on a replacement, which fetches its experts from the other ranks.
-            With load, pass an empty list: the ranks
-            then load in the background, so that a slow one is not late.
+            With load, pass an empty list: the ranks then load in the background, so that a slow one is not late.
         replicas: how many replicas of each expert to keep, as far as the slots allow.
         bytes_per_second: the most that this rank fetches.
         rebalance_every: after how many calls of :meth:`sync` the loads are examined. None: only when the ranks change.

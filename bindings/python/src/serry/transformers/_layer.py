@@ -23,6 +23,8 @@ class Layer:
         self.held: Sequence[int] = range(self.experts)
         self.adapters = Adapters(self.experts)
         self.attached = self.whole = False
+        self.capacity = 0
+        """How many ranks its group can have."""
         self.loads = 0
         """How often load_state_dict has written the experts since attach."""
         own = [*module.named_parameters(), *module.named_buffers()]
@@ -81,9 +83,7 @@ class Layer:
         """Records which experts the rows of the tensors now are."""
         self.held, self.adapters.held, self.module.num_experts = experts, experts, len(experts)
 
-    def compute(
-        self, adapters: int, bit_identical: bool, rows: torch.Tensor, counts: Counts, capacity: int = 0
-    ) -> torch.Tensor:
+    def compute(self, adapters: int, bit_identical: bool, rows: torch.Tensor, counts: Counts) -> torch.Tensor:
         """Returns the results for rows that are grouped by expert, and within that by source.
 
         With bit_identical, on a CPU and without gradients, the bits of a source's rows depend on no other source.
@@ -99,7 +99,7 @@ class Layer:
             expert, results = _exact.experts_of(self.module, self._plain_forward), []
             used = [index for index, total in enumerate(totals) if total]
             for index, own in zip(used, rows.split_with_sizes([totals[i] for i in used]), strict=True):
-                results += _exact.by_source(expert(index), own, counts[index], capacity)
+                results += _exact.by_source(expert(index), own, counts[index], self.capacity)
             return torch.cat(results).to(rows.dtype)
 
     def _split(self, _: Any, state: dict[str, Any], prefix: str, __: Any) -> None:

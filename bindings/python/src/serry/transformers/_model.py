@@ -34,6 +34,8 @@ class Model:
     def __init__(self, index: int, team: Team, buffer: Buffer, state: State, options: Options, holds: bool) -> None:
         self.index, self.buffer, self.state = index, buffer, state
         self._team, self._options = team, options
+        for layer in state.layers:
+            layer.capacity = team.size
         buffer._channel.gradients.take()  # Experts.reduce_gradients sums them, and its guard insists on that
         self.repairer = Repairer(team, state, options, buffer._joined, holds)
         self.epoch = UNFILLED
@@ -131,8 +133,7 @@ class Model:
         return Call(Kind.INFER, self.index, layer, adapters, *shape, autocast)
 
     def experts_for(self, call: Call) -> Retrying:
-        compute, exact = self.state.layers[call.layer].compute, self._options.bit_identical
-        return Retrying(functools.partial(compute, call.adapters, exact, capacity=self._team.size))
+        return Retrying(functools.partial(self.state.layers[call.layer].compute, call.adapters, self._options.bit_identical))
 
     def differentiate(self, call: Call, tokens: Tokens) -> torch.Tensor:
         """Runs a layer's step with gradients. A bad batch fails it on all ranks, since they share the update."""
