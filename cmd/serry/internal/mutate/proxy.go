@@ -51,8 +51,8 @@ var Proxy = []Mutation{
 	},
 	{
 		Name: "a lost host keeps its streams", Property: "S1", File: "internal/proxy/failover/patience.go", Test: streams,
-		Old: "return a.beats && !listening",
-		New: `return a.beats && !broken.Is("a lost host keeps its streams") && !listening`,
+		Old: "silent := a.beats && !listening",
+		New: `silent := a.beats && !broken.Is("a lost host keeps its streams") && !listening`,
 	},
 	{
 		Name: "a router sends a stream to its lost host again", Property: "S3", File: "internal/proxy/failover/patience.go", Test: streams,
