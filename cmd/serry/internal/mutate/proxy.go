@@ -61,8 +61,8 @@ var Proxy = []Mutation{
 	},
 	{
 		Name: "an instance that looks hung gets new requests", Property: "S1", File: "internal/proxy/failover/request.go", Test: streams,
-		Old: "if in.LooksHung() {",
-		New: `if in.LooksHung() && !broken.Is("an instance that looks hung gets new requests") {`,
+		Old: "case in.LooksHung(), in.Unready:",
+		New: `case in.LooksHung() && !broken.Is("an instance that looks hung gets new requests"), in.Unready:`,
 	},
 	{
 		Name: "a crashing request gets the last instance", Property: "S2", File: "internal/proxy/failover/blame.go", Test: streams,
@@ -86,8 +86,8 @@ var Proxy = []Mutation{
 	},
 	{
 		Name: "one refusal excludes a router", Property: "S3", File: "internal/proxy/failover/request.go", Test: streams,
-		Old: "in.Run() && !in.Router",
-		New: `in.Run() && (!in.Router || broken.Is("one refusal excludes a router"))`,
+		Old: "return !in.Router && slices",
+		New: `return (!in.Router || broken.Is("one refusal excludes a router")) && slices`,
 	},
 	{
 		Name: "a switch waits in a queue", Property: "S4", File: "internal/proxy/failover/move.go", Test: streams,
