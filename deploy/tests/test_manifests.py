@@ -312,6 +312,7 @@ def test_values():
         ({"master": {"storage": "1GB"}}, "storage"),
         ({"rdma": {"hostNetwork": True}}, "enabled"),
         ({"faultTolerant": {"enabled": True, "ranks": 1}}, "expertReplicas"),
+        ({"faultTolerant": {"enabled": True, "ranks": 1, "expertReplicas": 1}}, "at least 2"),
         ({"engine": {"volumeMounts": [{"name": "a"}]}}, "mountPath"),
     ]:
         done = helm("template", "demo", values=values)

@@ -43,6 +43,11 @@ def get(url):
         return response.read().decode() or "ok"
 
 
+def post(url):
+    request = urllib.request.Request(url, b"", {"Authorization": f"Bearer {ADMIN_TOKEN}"})
+    direct.open(request, timeout=PATIENCE).close()
+
+
 def shared_memory(pids):
     """Returns the inodes of the files in /dev/shm that some processes have mapped."""
     inodes = set()

@@ -13,7 +13,7 @@ import torch
 from instances import until
 from serry_vllm import _check, _command, _hooks, _host, _launcher, _watch
 from serry_vllm._fused import FusedCopies
-from serry_vllm._plan import GIB, Allowance, Refused, Shares, cache_bytes, divide_cores, element_bytes
+from serry_vllm._plan import GIB, Allowance, Need, Refused, Shares, check_memory, divide_cores, element_bytes
 from serry_vllm._proxy import answers
 from serry_vllm._state import Coverage, Files, Report, Settings
 
@@ -36,9 +36,9 @@ def test_rounds_evict_a_rank_that_hangs(tmp_path, call):
 
 
 def test_shares():
-    for hosts, each, replicas, experts in itertools.product((1, 2, 3), (1, 2, 3), (2, 3), (9, 32, 61)):
+    for hosts, each, replicas, experts in itertools.product((1, 2, 3), (1, 2, 3), (1, 2, 3), (9, 32, 61)):
         shares = Shares(hosts, each, replicas)
-        if shares.ranks < replicas:
+        if shares.ranks < max(2, replicas):
             continue
         for expert in range(experts):
             holders = shares.holders(expert)
@@ -99,10 +99,11 @@ def test_quota(tmp_path, groups, files, quota):
 
 def test_memory():
     assert [element_bytes(dtype, 2) for dtype in ("F32", "BF16", "F8_E4M3", "U8", "I32", "BOOL")] == [2, 2, 1, 1, 4, 1]
-    assert cache_bytes(21 * GIB, 3, 3 * GIB, None) == GIB
-    assert cache_bytes(21 * GIB, 3, 3 * GIB, 2 * GIB) == 2 * GIB
+    assert Need(3 * GIB).cache(7 * GIB) == GIB
+    assert Need(3 * GIB, 2 * GIB).cache(7 * GIB) == 2 * GIB
+    check_memory(21 * GIB, 3, Need(3 * GIB, 2 * GIB))
     with pytest.raises(Refused, match=r"3 ranks need at least 24.0 GiB.*21.0 GiB available"):
-        cache_bytes(21 * GIB, 3, 3 * GIB, 3 * GIB)
+        check_memory(21 * GIB, 3, Need(3 * GIB, 3 * GIB))
 
 
 def loop(self, timeout):
@@ -138,6 +139,8 @@ def test_command_line(capsys):
     mistakes = {"": "only command", "serve": "name a model", "serve m -n 1": "at least 2 ranks", "serve m --nnodes 2": "need --rdzv"}
     flags, rest = _command.parse("serve --proxy-retries 5 m --proxy_stall_timeout=10m --api-key k".split())
     assert (flags.proxy, rest) == (["--retries=5", "--stall-timeout=10m"], ["m", "--api-key", "k"])
+    assert _command.parse("serve m --replicas 1".split())[0].replicas == 1
+    mistakes |= {"serve m -n 1 --replicas 1": "at least 2 ranks", "serve m --replicas 0": "want a number from 1"}
     mistakes["serve ./no/such/folder"] = "does not exist"
     mistakes |= {"serve m --proxy-port 1": "cannot be used", "serve m --proxy-retries --json": "needs a value"}
     for line, advice in (mistakes | {"serve m --port http": "want a number", "serve m --rank-timeout 0": "want a duration"}).items():

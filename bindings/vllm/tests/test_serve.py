@@ -160,6 +160,20 @@ def test_different_models(tmp_path, qwen3):
             assert "give all hosts the same model" in error
 
 
+@pytest.mark.parametrize("fits", [True, False])
+def test_numa_nodes(tmp_path, qwen3, fits):
+    """The nodes are made up, but the workers' CPUs and memory policies are the kernel's."""
+    hook = pathlib.Path(__file__).with_name("two_nodes")
+    env = {"GLOO_SOCKET_IFNAME": "lo", "NODE_GIB": "8" if fits else "1", "VLLM_CPU_OMP_THREADS_BIND": "auto"}
+    with Launcher(tmp_path, qwen3, "--ranks", 2, *EAGER, path=[hook], env=env, forked=True) as launcher:
+        stream(launcher.url, "short", 8)
+        assert ("memory is left unbound" in str(launcher.last("warning"))) != fits
+        for rank in range(2):
+            worker = launcher.process_of(rank, "Worker")
+            assert os.sched_getaffinity(worker) == ({int(CORES[rank])} if fits else os.sched_getaffinity(0))
+            assert (" bind:" in pathlib.Path(f"/proc/{worker}/numa_maps").read_text()) == fits
+
+
 def test_a_slow_rank_gets_fewer_rows(tmp_path, qwen3):
     hook, env = pathlib.Path(__file__).with_name("slow_rank"), {"GLOO_SOCKET_IFNAME": "lo", "SLOW_FOLDER": str(tmp_path)}
     with Launcher(tmp_path, qwen3, "--ranks", 3, *EAGER, path=[hook], env=env, forked=True) as launcher:

@@ -7,15 +7,13 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import math
 import os
 import re
 import sys
-from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-from . import _connector, _hooks, _host, _plan
+from . import _connector, _hooks, _host, _numa, _plan
 from ._plan import Refused, Shares
 
 
@@ -35,7 +33,7 @@ def command(result: Path, shares: Shares, arguments: list[str]) -> list[str]:
 
 
 def _examine(shares: Shares, arguments: list[str]) -> dict[str, Any]:
-    """Returns further arguments for the ranks, their cores and threads, and their connectors' ports."""
+    """Returns further arguments for the ranks, the fields of their Layout, and their connectors' ports."""
     try:
         from vllm.platforms import current_platform
     except ImportError as error:
@@ -68,9 +66,9 @@ def _examine(shares: Shares, arguments: list[str]) -> dict[str, Any]:
     if shares.ranks > experts:
         raise Refused(f"{shares.ranks} ranks are more than the {experts} experts of {args.model}: use fewer --ranks")
 
-    weights = _weight_bytes(model, shares.slots(experts) / experts)
     given = config.cache_config.kv_cache_memory_bytes
-    cache = _plan.cache_bytes(_available_memory(), shares.ranks_per_host, weights, given)
+    layout = _lay_out(shares, model, given)
+    cache = layout.cache_bytes
     more = ["--worker-cls", f"{__package__}._worker.Worker", *([] if args.max_model_len else ["--max-model-len", "auto"])]
     if args.gpu_memory_utilization != defaults.gpu_memory_utilization:
         cache = given or 0  # vLLM sizes it
@@ -80,9 +78,8 @@ def _examine(shares: Shares, arguments: list[str]) -> dict[str, Any]:
     from serry import _build
 
     _build.adapter()  # compiles it once, in place of each rank
-    cores, threads = _cores(shares.ranks_per_host)
-    worker = config.parallel_config.worker_cls
-    return {"arguments": more, "worker": worker, "cores": cores, "threads": threads, "experts": experts, "cache_bytes": cache} | connector
+    found = {"arguments": more, "worker": config.parallel_config.worker_cls, "experts": experts, "cache_bytes": cache}
+    return dataclasses.asdict(layout) | found | connector
 
 
 def _examine_connector(config: Any, again: Any) -> dict[str, Any]:
@@ -126,40 +123,39 @@ def refuse_options(options: dict[str, Any]) -> None:
         raise Refused("--weight-transfer-config needs the backend serry: another would change weights that other ranks use and copy")
 
 
-def _weight_bytes(model: Any, share: float) -> int:
-    """Estimates a rank's weights from the headers of the checkpoint. It is 0 for a format other than safetensors."""
+def _lay_out(shares: Shares, model: Any, wanted_cache: int | None) -> _numa.Layout:
+    """Raises Refused if the ranks do not fit this host. Weights in a format other than safetensors count as 0."""
     from vllm.transformers_utils.config import get_safetensors_params_metadata
+    from vllm.utils.cpu_resource_utils import parse_id_list
 
-    total = 0.0
-    for name, tensor in get_safetensors_params_metadata(model.model, revision=model.revision).items():
-        shape, dtype = tensor.get("shape", [0]), tensor.get("dtype", "F32")
-        routed = ".experts." in name or (len(shape) >= 3 and shape[0] == model.get_num_experts())
-        total += math.prod(shape) * _plan.element_bytes(dtype, model.dtype.itemsize) * (share if routed else 1)
-    return int(total)
+    tensors, experts = get_safetensors_params_metadata(model.model, revision=model.revision), model.get_num_experts()
+
+    def weights(replicas: int) -> int:
+        slots = dataclasses.replace(shares, replicas=replicas).slots(experts)
+        return _plan.weight_bytes(tensors, experts, slots, model.dtype.itemsize)
+
+    host, need = _read_host(), _plan.Need(weights(shares.replicas), wanted_cache)
+    _plan.check_memory(host.available, shares.ranks_per_host, need, one_replica=weights(1))
+    given = os.environ.get("VLLM_CPU_OMP_THREADS_BIND", "auto").strip()
+    named = [] if given in ("auto", "", "nobind") else [parse_id_list(cpus) for cpus in given.split("|")]
+    layout = _numa.lay_out(host, shares.ranks_per_host, need, named, nobind=given == "nobind")
+    if layout.unbound and not _hooks.holds(_hooks.BINDING):
+        warning = f"cannot keep this vLLM from binding the ranks' memory to NUMA nodes: install {_hooks.TESTED_VERSIONS}"
+        return dataclasses.replace(layout, unbound=False, warnings=[warning])
+    return layout
 
 
-def _available_memory() -> int:
-    from vllm.utils.cpu_resource_utils import get_cgroup_memory_limit
+def _read_host() -> _numa.Host:
+    from vllm.utils import cpu_resource_utils as resources
 
     available = 1024 * int(re.findall(r"MemAvailable:\s*(\d+)", Path("/proc/meminfo").read_text())[0])
-    return min(available, get_cgroup_memory_limit() or available)
-
-
-def _cores(ranks: int) -> tuple[list[str], int]:
-    """Returns the cores of each rank, and the threads of one that is not pinned. Cores that the user names are the ranks' own."""
-    from vllm.utils.cpu_resource_utils import get_allowed_cpu_list, parse_id_list
-
-    given = os.environ.get("VLLM_CPU_OMP_THREADS_BIND", "auto").strip()
-    if "|" in given:
-        if len(lists := given.split("|")) != ranks:
-            raise Refused(f"VLLM_CPU_OMP_THREADS_BIND has {len(lists)} lists of cores, but --ranks is {ranks}: give one for each rank")
-        return lists, 1
-    named, cores = given not in ("auto", "", "nobind"), defaultdict(list)
-    for cpu in get_allowed_cpu_list():
-        if not named or cpu.id in parse_id_list(given):
-            cores[cpu.numa_node, cpu.physical_core].append(cpu.id)
-    lists, threads = _plan.divide_cores([cores[key] for key in sorted(cores)], ranks, _plan.Allowance() if named else _host.allowance())
-    return [given] * ranks if given == "nobind" else lists, threads
+    available = min(available, resources.get_cgroup_memory_limit() or available)
+    all_nodes, visible = _host.node_memory(), resources.get_visible_memory_node()
+    nodes = {node: memory for node, memory in all_nodes.items() if node in visible}
+    if 0 < len(nodes) < len(all_nodes):  # a cpuset withholds the memory of the others
+        available = min(available, sum(nodes.values()))
+    cpus = [_numa.CPU(cpu.id, cpu.physical_core, cpu.numa_node) for cpu in resources.get_allowed_cpu_list()]
+    return _numa.Host(cpus, available, nodes, _host.allowance())
 
 
 if __name__ == "__main__":

@@ -55,6 +55,11 @@ _RANK_PORT = (
     " one host (default: free ports)"
 )
 
+_REPLICAS = (
+    "ranks that hold each expert (default 2); 1 takes less memory, but after a loss all requests pause while the"
+    " lost experts are read again"
+)
+
 _TORCHRUN_NAMES = {"--nproc-per-node": "--ranks", "--rdzv-endpoint": "--rdzv", "--rdzv-id": "--run-id"}
 
 
@@ -103,7 +108,7 @@ def parse(argv: list[str]) -> tuple[argparse.Namespace, list[str]]:
     )
     add = parser.add_argument
     add("-n", "--ranks", type=_number(1, 1024), default=3, metavar="N", help="ranks on this host (default 3)")
-    add("--replicas", type=_number(2, 1024), default=2, metavar="N", help="ranks that hold each expert (default and minimum 2)")
+    add("--replicas", type=_number(1, 1024), default=2, metavar="N", help=_REPLICAS)
     add("--host", default="127.0.0.1", help="address to listen on; 0.0.0.0 for all (default 127.0.0.1)")
     add("--port", type=_number(0, 65535), default=8000, help="port to listen on; 0 for a free port (default 8000)")
     add("--rank-port", type=_number(1, 65535), default=0, metavar="PORT", help=_RANK_PORT)
@@ -136,6 +141,8 @@ def parse(argv: list[str]) -> tuple[argparse.Namespace, list[str]]:
         parser.error(f"the model {arguments[0]} does not exist: give its folder, or its name on Hugging Face")
     if flags.ranks * flags.nnodes < flags.replicas:
         parser.error(f"{flags.replicas} replicas of each expert need at least {flags.replicas} ranks: raise --ranks")
+    if flags.ranks * flags.nnodes == 1:
+        parser.error("surviving the loss of a rank needs at least 2 ranks: raise --ranks, or use vllm serve")
     if flags.nnodes > 1 and not flags.rdzv:
         parser.error("several hosts need --rdzv HOST:PORT, an address of node 0")
     if flags.node_rank >= flags.nnodes:
@@ -166,7 +173,8 @@ def main() -> NoReturn:
     run = [f"--{name.replace('_', '-')}={getattr(flags, name)}" for name in ("ranks", "nnodes", "node_rank", "max_restarts")]
     run += [f"--{name}={value}" for name in _RUN_FLAGS if (value := getattr(flags, name.replace("-", "_")))]
     try:
-        _plan.cache_bytes(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), flags.ranks, 0, None)  # before the slow checks
+        memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        _plan.check_memory(memory, flags.ranks, _plan.Need(weights=0))  # before the slow checks
         with tempfile.TemporaryDirectory(prefix="serry-vllm-") as folder:
             settings = Settings(folder, flags.nnodes, flags.ranks, flags.replicas, flags.rank_timeout, flags.start_timeout, [])
             settings = dataclasses.replace(settings, rank_host=rank_host(flags), rank_port=flags.rank_port)

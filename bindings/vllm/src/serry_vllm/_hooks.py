@@ -65,6 +65,9 @@ SERVER = (
 SPINNING = Hook(f"{_QUEUES}:SpinCondition.__init__", "self is_reader context notify_address busy_loop_s")
 LOGPROBS = Hook("vllm.v1.sample.sampler:Sampler.gather_logprobs", "logprobs num_logprobs token_ids")
 
+# Needed only for ranks that span NUMA nodes.
+BINDING = Hook(f"{_WORKER}.__init__", "self", "init_cpu_memory_env get_memory_node_info")
+
 WEIGHTS = (
     *_RELOAD,
     Hook("vllm.v1.engine.core:EngineCore._reset_caches", "self", "reset_prefix_cache"),

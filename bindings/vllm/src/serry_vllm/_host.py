@@ -1,9 +1,10 @@
-"""Reads the limits that this host sets on the launcher's use of its CPUs."""
+"""Reads the limits that this host sets on the launcher's use of its CPUs and its memory."""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import re
 from pathlib import Path
 
 from ._plan import Allowance
@@ -12,6 +13,14 @@ from ._plan import Allowance
 def allowance(root: Path = Path("/")) -> Allowance:
     in_container = "KUBERNETES_SERVICE_HOST" in os.environ or any((root / name).exists() for name in (".dockerenv", "run/.containerenv"))
     return Allowance(_quota(root), in_container, whole_host=len(os.sched_getaffinity(0)) >= (os.cpu_count() or 0))
+
+
+def node_memory(root: Path = Path("/")) -> dict[int, int]:
+    """Returns the available bytes of each NUMA node. As in vLLM, they include the caches that the kernel can drop."""
+    nodes, counted = {}, r"Node \d+ (?:MemFree|Active\(file\)|Inactive\(file\)|SReclaimable): *(\d+) kB"
+    for path in root.glob("sys/devices/system/node/node[0-9]*/meminfo"):
+        nodes[int(path.parent.name.removeprefix("node"))] = 1024 * sum(map(int, re.findall(counted, _read(path))))
+    return dict(sorted(nodes.items()))
 
 
 def _quota(root: Path) -> float | None:

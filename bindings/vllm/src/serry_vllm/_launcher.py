@@ -160,14 +160,18 @@ class Launcher:
             self._say("warning", "warning: --kv-transfer-config moves no KV blocks unless a serry proxy pairs the ranks: add --rank-port")
 
     def _start_ranks(self, checked: dict[str, Any]) -> None:
-        found = {name: checked[name] for name in ("cores", "worker", "connector_ports")}
+        found = {name: checked[name] for name in ("cores", "worker", "connector_ports", "affinity", "unbound")}
         s, experts = dataclasses.replace(self._settings, **found), checked["experts"]
         self._describe_ports(s, checked["pairs"])
+        for warning in checked["warnings"]:
+            self._say("warning", f"warning: {warning}")
         environment, self._world.experts = _environment(self._folder) | s.environment(), experts
         if s.cores[0] == "nobind":  # each would have a thread for every core of the host
             cores = f"share the cores, with OMP_NUM_THREADS={environment.setdefault('OMP_NUM_THREADS', str(checked['threads']))}"
         else:
             cores = f"use the cores {' | '.join(s.cores)}"
+        if checked["nodes"]:
+            cores += f", on the NUMA nodes {' | '.join(map(str, checked['nodes']))}"
         text = f"starting {s.ranks_per_host} ranks, which {cores}; each loads {len(s.shares.of(0, experts))} of {experts} experts"
         text += f" and has {checked['cache_bytes'] / GIB:.2f} GiB of KV cache" if checked["cache_bytes"] else ""
         self._say("starting", text, cores=s.cores, experts=experts)

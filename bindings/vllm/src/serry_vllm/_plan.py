@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
 
 GIB = 1 << 30
 
@@ -19,6 +20,9 @@ PAUSE = 0.1
 
 #: A start whose loads keep making progress may take so many times --start-timeout.
 LONGEST_START = 10
+
+Cores = Sequence[Sequence[int]]
+"""The CPUs of each physical core."""
 
 
 class Refused(Exception):
@@ -72,17 +76,25 @@ class Allowance:
         return self.quota is None or self.quota >= cpus
 
 
-def divide_cores(cores: Sequence[Sequence[int]], ranks: int, allowance: Allowance) -> tuple[list[str], int]:
+def divide_cores(cores: Cores, ranks: int, allowance: Allowance) -> tuple[list[str], int]:
     """Returns VLLM_CPU_OMP_THREADS_BIND for each rank, and how many threads each has.
 
-    cores has the CPUs of each physical core, in the order of the NUMA nodes. All ranks get equally many, because they run in lockstep.
+    cores is in the order of the NUMA nodes. All ranks get equally many, because they run in lockstep.
     """
-    everything = [cpu for core in cores for cpu in core]
-    if allowance.is_exclusive(len(everything)):
-        for cpus in [core[-1] for core in cores], everything:
-            if each := len(cpus) // ranks:
-                return [",".join(map(str, cpus[rank * each :][:each])) for rank in range(ranks)], each
-    return ["nobind"] * ranks, max(1, int(min(len(cores), allowance.quota or math.inf)) // ranks)
+    return divide_groups([(cores, ranks)], allowance)
+
+
+def divide_groups(groups: Sequence[tuple[Cores, int]], allowance: Allowance) -> tuple[list[str], int]:
+    """Is divide_cores for groups of cores, each with the number of ranks that stay within it."""
+    used, ranks = [(cores, count) for cores, count in groups if count], sum(count for _, count in groups)
+    if allowance.is_exclusive(sum(len(core) for cores, _ in groups for core in cores)):
+        for siblings in slice(-1, None), slice(None):  # one CPU of each core, or else all
+            pools = [([cpu for core in cores for cpu in core[siblings]], count) for cores, count in used]
+            if each := min(len(cpus) // count for cpus, count in pools):
+                lists = [cpus[rank * each :][:each] for cpus, count in pools for rank in range(count)]
+                return [",".join(map(str, cpus)) for cpus in lists], each
+    each = min(len(cores) // count for cores, count in used)
+    return ["nobind"] * ranks, max(1, min(each, int(allowance.quota) // ranks) if allowance.quota else each)
 
 
 def element_bytes(dtype: str, converted: int) -> float:
@@ -91,14 +103,44 @@ def element_bytes(dtype: str, converted: int) -> float:
     return converted if dtype in ("F64", "F32", "F16", "BF16") else int(bits[0]) / 8 if bits else 1
 
 
-def cache_bytes(available: int, ranks: int, weights: int, wanted: int | None) -> int:
-    """Returns the size of each rank's KV cache: by default half of its spare memory. It raises Refused if the ranks do not fit."""
-    need = RANK_OVERHEAD + weights + (wanted or _LEAST_CACHE)
-    if need * ranks > available:
-        parts = f"{weights / GIB:.1f} GiB of weights, " if weights else ""
-        parts += f"{wanted / GIB:.1f} GiB of KV cache, " if wanted else ""
-        raise Refused(
-            f"{ranks} ranks need at least {need * ranks / GIB:.1f} GiB of memory ({parts}{RANK_OVERHEAD / GIB:.0f} GiB for vLLM itself,"
-            f" for each), but this host has {available / GIB:.1f} GiB available: use fewer --ranks{' or less KV cache' * bool(wanted)}"
-        )
-    return wanted or max(_LEAST_CACHE, (available // ranks - RANK_OVERHEAD - weights) // 2)
+def weight_bytes(tensors: Mapping[str, Mapping[str, Any]], experts: int, slots: int, converted: int) -> int:
+    """Estimates a rank's weights from the headers of a safetensors checkpoint. converted is as for element_bytes."""
+    total = 0.0
+    for name, tensor in tensors.items():
+        shape, dtype = tensor.get("shape", [0]), tensor.get("dtype", "F32")
+        routed = ".experts." in name or (len(shape) >= 3 and shape[0] == experts)
+        total += math.prod(shape) * element_bytes(dtype, converted) * (slots / experts if routed else 1)
+    return int(total)
+
+
+@dataclass(frozen=True)
+class Need:
+    """The memory of one rank, in bytes."""
+
+    weights: int
+    wanted_cache: int | None = None
+    """The KV cache that the user has asked for."""
+
+    @property
+    def least(self) -> int:
+        return RANK_OVERHEAD + self.weights + (self.wanted_cache or _LEAST_CACHE)
+
+    def cache(self, memory: int) -> int:
+        """Returns the KV cache of a rank that has so much memory: by default half of what is spare."""
+        return self.wanted_cache or max(_LEAST_CACHE, (memory - RANK_OVERHEAD - self.weights) // 2)
+
+
+def check_memory(available: int, ranks: int, need: Need, one_replica: int | None = None) -> None:
+    """Raises Refused if the ranks do not fit the host. one_replica is a rank's weights with --replicas 1."""
+    if need.least * ranks <= available:
+        return
+    parts = f"{need.weights / GIB:.1f} GiB of weights, " if need.weights else ""
+    parts += f"{need.wanted_cache / GIB:.1f} GiB of KV cache, " if need.wanted_cache else ""
+    parts += f"{RANK_OVERHEAD / GIB:.0f} GiB for vLLM itself"
+    advice = "use fewer --ranks or less KV cache" if need.wanted_cache else "use fewer --ranks"
+    if one_replica is not None and (less := replace(need, weights=one_replica).least * ranks) <= available:
+        advice = f"use --replicas 1, which needs {less / GIB:.1f} GiB, but pauses after a loss to read experts again"
+    raise Refused(
+        f"{ranks} ranks need at least {need.least * ranks / GIB:.1f} GiB of memory ({parts}, for each),"
+        f" but this host has {available / GIB:.1f} GiB available: {advice}"
+    )

@@ -36,6 +36,8 @@ def main() -> None:
         settings = dataclasses.replace(settings, rank=int(hidden["RANK"]), pid=os.getpid(), port=port, hidden=hidden)
         settings.files.write(Report(port=port))
         os.environ.update(settings.environment(), VLLM_CPU_OMP_THREADS_BIND=settings.cores[local_rank])
+        if settings.affinity:  # the worker inherits it, and vLLM binds its memory to the node of these CPUs
+            os.sched_setaffinity(0, settings.affinity[local_rank])
         if settings.connector_ports is not None:
             os.environ.update(_connector.environment(settings.connector_ports, local_rank))
         if variables.is_on("SERRY_REJOIN") and "nobind" in settings.cores:

@@ -112,7 +112,7 @@ class Rounds:
             self._buffer,
             weights,
             loaded=shares.of(world.rank(), experts),
-            replicas=shares.replicas,
+            replicas=max(2, shares.replicas),  # Repair gives second replicas as far as the slots allow
             rebalance_every=None,
             weights_version=weights_version,
             avoid_slow_ranks=True,

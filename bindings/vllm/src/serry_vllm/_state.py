@@ -37,6 +37,10 @@ class Settings:
     """The port of local rank 0, which the others follow; 0 for free ports."""
     connector_ports: dict[str, int] | None = None
     """The ports of local rank 0's KV connectors, by vLLM's variable. It is None without a connector."""
+    affinity: list[list[int]] = field(default_factory=list)
+    """The CPUs of each local rank's NUMA node. It is empty unless the ranks are confined to nodes."""
+    unbound: bool = False
+    """vLLM must not bind the ranks' memory to NUMA nodes."""
 
     # The rank's first process, vLLM's API server, adds these.
     rank: int = -1

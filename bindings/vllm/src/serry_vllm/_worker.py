@@ -6,6 +6,7 @@ All kernels run on the worker's main thread, because they share their scratch me
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import pkgutil
 import platform
@@ -13,11 +14,13 @@ from collections.abc import Callable, Iterator
 from typing import Any
 from unittest import mock
 
+import psutil
 import torch
 from vllm.distributed.device_communicators.shm_broadcast import MessageQueue
 from vllm.logger import init_logger
 from vllm.model_executor.model_loader import get_model_loader
 from vllm.v1.executor.multiproc_executor import WorkerProc
+from vllm.v1.worker import cpu_worker
 
 from . import _connector, _experts, _hooks
 from ._fused import FusedCopies
@@ -41,6 +44,11 @@ class Worker(pkgutil.resolve_name(_settings().worker)):  # type: ignore[misc]
     """Extends the worker that vLLM would have used."""
 
     _serry_started = _serry_loading = False
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        if _settings().unbound:
+            _leave_memory_unbound()
+        super().__init__(*args, **kwargs)
 
     def load_model(self, *args: Any, **kwargs: Any) -> None:
         self._serry_member = member = Member(_settings())
@@ -121,6 +129,17 @@ class Worker(pkgutil.resolve_name(_settings().worker)):  # type: ignore[misc]
         # A batch with tokens is always followed by another, if only to free its requests.
         self._serry_member.expect_call(_BATCH_WAIT if scheduler_output.total_num_scheduled_tokens else 0.0)
         return super().execute_model(scheduler_output, *args, **kwargs)
+
+
+def _leave_memory_unbound() -> None:
+    """vLLM would bind all memory to one NUMA node, and refuse a KV cache for which that node has no room."""
+    of_node = cpu_worker.get_memory_node_info
+
+    def of_host(node: int) -> Any:
+        return dataclasses.replace(of_node(node), available_memory=psutil.virtual_memory().available)
+
+    cpu_worker.get_memory_node_info = of_host
+    torch.ops._C.init_cpu_memory_env = lambda nodes: None
 
 
 def _quantization_advice(model_config: Any) -> str:

@@ -48,8 +48,8 @@
 {{- if (.Values.faultTolerant).enabled }}
 {{- $self := list . "moe" }}
 {{- $values := .Values.faultTolerant }}
-{{- if lt (mul $values.nodes $values.ranks) (int $values.expertReplicas) }}
-{{- fail "faultTolerant: nodes times ranks must be at least expertReplicas" }}
+{{- if lt (mul $values.nodes $values.ranks) (max 2 $values.expertReplicas) }}
+{{- fail "faultTolerant: nodes times ranks must be at least expertReplicas, and at least 2" }}
 {{- end }}
 {{- $group := include "serry.group" . }}
 {{- $pod := include "serry.ranks" . | fromYaml }}
