@@ -187,7 +187,7 @@ class VLLM(Loop):
         def observe(coverage):
             self.coverage = coverage or self.coverage
 
-        shares = Shares(1, self.size, 2)
+        shares = Shares(1, self.size, 1 if (self.folder / "one-replica").exists() else 2)
         held = shares.of(self.rank, EXPERTS)
         tensors = [torch.zeros(shares.slots(EXPERTS), HIDDEN) for _ in range(self.layers)]
         for layer, scales in enumerate(tensors):

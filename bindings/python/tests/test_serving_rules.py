@@ -54,6 +54,13 @@ def test_broken_experts_cost_their_rank(kind):
     assert [reply.result() for reply in others] == [{}] * 3
 
 
+def test_broken_experts_cost_their_rank_with_one_replica():
+    with Job("vllm", files=["one-replica"]) as job, job.busy(0, 1, 2) as others:
+        job.mark("broken.3")
+        assert job.until_ranks(5) == [0, 1, 2, 4, 5]
+    assert [reply.result() for reply in others] == [{}] * 3
+
+
 @loops
 @pytest.mark.parametrize("beside, most", [((), 2), ((0, 3, 4, 6), 3)])
 def test_a_batch_that_crashes_experts_fails_alone(kind, beside, most):

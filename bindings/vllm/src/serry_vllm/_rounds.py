@@ -53,8 +53,10 @@ class _Step(LayerStep):
         slots: Sequence[int],
         holders: Sequence[Sequence[int]],
         speeds: Sequence[int],
+        shares: Shares,
     ) -> None:
         super().__init__(team)
+        self._shares = shares
         self._layer, self._run, self._tokens, self._slots, self._holders, self._speeds = layer, run, tokens, slots, holders, speeds
 
     def step(self, sends: bool, together: bool) -> torch.Tensor:
@@ -71,7 +73,9 @@ class _Step(LayerStep):
 
     def can_spare(self, ranks: Collection[int]) -> bool:
         staying = set(self.team.ranks).difference(ranks)
-        return not any(map(staying.isdisjoint, self._holders))
+        # With one replica nearly every rank is a last holder, but the others have room to read one rank's experts.
+        can_reload = self._shares.replicas == 1 and len(staying) == self._shares.ranks - 1
+        return can_reload or not any(map(staying.isdisjoint, self._holders))
 
 
 class Rounds:
@@ -181,7 +185,7 @@ class Rounds:
             self._next, self._steps_back = index - 1, self._steps_back - 1
             return
         run, slots = functools.partial(layer.step, self._buffer, number=index), self._repair.select(index)
-        step = _Step(self._team, layer, run, tokens or layer.no_tokens, slots, self._holders[index], self._speeds)
+        step = _Step(self._team, layer, run, tokens or layer.no_tokens, slots, self._holders[index], self._speeds, self._shares)
         try:
             self._next += step.run(batch, alone)
         except serry.ep.StepFailed as error:
