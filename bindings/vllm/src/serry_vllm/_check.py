@@ -8,7 +8,6 @@ from __future__ import annotations
 import dataclasses
 import json
 import os
-import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -148,7 +147,7 @@ def _lay_out(shares: Shares, model: Any, wanted_cache: int | None) -> _numa.Layo
 def _read_host() -> _numa.Host:
     from vllm.utils import cpu_resource_utils as resources
 
-    available = 1024 * int(re.findall(r"MemAvailable:\s*(\d+)", Path("/proc/meminfo").read_text())[0])
+    available = _host.available_memory()
     available = min(available, resources.get_cgroup_memory_limit() or available)
     all_nodes, visible = _host.node_memory(), resources.get_visible_memory_node()
     nodes = {node: memory for node, memory in all_nodes.items() if node in visible}

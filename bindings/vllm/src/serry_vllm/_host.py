@@ -15,6 +15,10 @@ def allowance(root: Path = Path("/")) -> Allowance:
     return Allowance(_quota(root), in_container, whole_host=len(os.sched_getaffinity(0)) >= (os.cpu_count() or 0))
 
 
+def available_memory() -> int:
+    return 1024 * int(re.findall(r"MemAvailable:\s*(\d+)", Path("/proc/meminfo").read_text())[0])
+
+
 def node_memory(root: Path = Path("/")) -> dict[int, int]:
     """Returns the available bytes of each NUMA node. As in vLLM, they include the caches that the kernel can drop."""
     nodes, counted = {}, r"Node \d+ (?:MemFree|Active\(file\)|Inactive\(file\)|SReclaimable): *(\d+) kB"

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator
 from typing import Any
 from unittest import mock
 
-import psutil
 import torch
 from vllm.distributed.device_communicators.shm_broadcast import MessageQueue
 from vllm.logger import init_logger
@@ -22,7 +21,7 @@ from vllm.model_executor.model_loader import get_model_loader
 from vllm.v1.executor.multiproc_executor import WorkerProc
 from vllm.v1.worker import cpu_worker
 
-from . import _connector, _experts, _hooks
+from . import _connector, _experts, _hooks, _host
 from ._fused import FusedCopies
 from ._member import Member
 from ._plan import Refused
@@ -136,7 +135,7 @@ def _leave_memory_unbound() -> None:
     of_node = cpu_worker.get_memory_node_info
 
     def of_host(node: int) -> Any:
-        return dataclasses.replace(of_node(node), available_memory=psutil.virtual_memory().available)
+        return dataclasses.replace(of_node(node), available_memory=_host.available_memory())
 
     cpu_worker.get_memory_node_info = of_host
     torch.ops._C.init_cpu_memory_env = lambda nodes: None
