@@ -61,7 +61,7 @@ def test_one_replica(tmp_path):
             return stream(at, PROMPTS[2], TOKENS, begun=begun)
 
         def wait_for_all():
-            launcher.wait(lambda: get(f"{url}/instances").replace(" ", "").count('"ready":true') == 3)
+            launcher.wait(lambda: (get(f"{url}/instances") or "").replace(" ", "").count('"ready":true') == 3)
             assert launcher.metric("serry_vllm_missing_replicas") == 0
 
         def reads():

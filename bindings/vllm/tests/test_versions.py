@@ -16,7 +16,7 @@ CHECK = """
 import vllm
 from serry_vllm import _hooks, register
 
-_hooks.check([*_hooks.SERVER, *_hooks.WEIGHTS, _hooks.SPINNING])
+_hooks.check([*_hooks.SERVER, *_hooks.WEIGHTS, _hooks.SPINNING, _hooks.BINDING])
 register()
 from serry_vllm import _backend, _engine, _worker, weights
 
