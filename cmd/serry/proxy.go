@@ -21,7 +21,7 @@ chats, responses, messages, embeddings, /tokenize and /generate. Each request go
 prefill instance that is predicted to finish it soonest, given its queue and its cached prefixes, and to the decode
 instance with the shortest predicted time between tokens. With --ttft or --tbt, a request that would miss the objective gets
 status 429. A request whose instance fails before the first byte is tried elsewhere. If an instance or decoder fails within a
-stream, another one continues it: most streams if they have the package serry-vllm or serry-sglang, and otherwise vLLM's
+stream, another one continues it: most streams if they have the package serry-streams or a full plugin, and otherwise vLLM's
 plain text. Requests wait while vLLM's own fault tolerance pauses a group, and --recover-vllm ends that pause.
 The engines' other routes for clients, such as reranking and audio, pass through. Administrative routes stay closed.
 

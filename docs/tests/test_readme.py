@@ -22,8 +22,8 @@ def test_torch(tmp_path):
 
 
 def test_the_go_worker_is_the_example_that_the_guides_test_runs():
-    worker = example("go", "moe.Serve")
-    assert worker in (ROOT / "examples/experts/main.go").read_text() and worker in (GUIDES / "go.md").read_text()
+    (worker,) = (b for b in re.findall(r"(?ms)^```go\n(.*?)^```", (GUIDES / "go.md").read_text()) if "moe.Serve" in b)
+    assert "(examples/experts/main.go)" in README and worker in (ROOT / "examples/experts/main.go").read_text()
 
 
 def test_the_proxy_and_the_installs_are_those_that_the_guides_tests_run():

@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	noPlugin  resume.Obstacle = "that needs the plugin serry-vllm or serry-sglang in the instances"
+	noPlugin  resume.Obstacle = "that needs the plugin serry-streams in the instances"
 	noRetries resume.Obstacle = "the proxy runs with --retries 0"
 )
 

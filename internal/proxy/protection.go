@@ -23,7 +23,7 @@ func (f *fleet) protection(e *engine) (peers int, lack string) {
 		recent := time.Since(e.unrecorded.get()) < unrecordedTime
 		return 0, either(recent, "an engine lacks the plugin, or the router drops its headers or comments", "")
 	case !e.replays:
-		return 0, "it lacks the plugin serry-vllm or serry-sglang"
+		return 0, "it lacks the plugin serry-streams"
 	case e.role == policy.Decode && !slices.ContainsFunc(f.engines, e.pairsWith):
 		return 0, "no prefiller with its version of the weights is ready"
 	}

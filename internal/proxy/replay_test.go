@@ -140,7 +140,7 @@ func TestStreamsThatCannotBeReplayed(t *testing.T) {
 	require.Contains(t, r.begin(chatPath, twoChoices, 5, cut)(), "no memory left")
 
 	r = startVLLM(t, 2, nil, nil)
-	require.Contains(t, r.begin(messagesPath, streamed, 2, cut)(), "needs the plugin serry-vllm")
+	require.Contains(t, r.begin(messagesPath, streamed, 2, cut)(), "needs the plugin serry-streams")
 	r.counted(streamRefused, 1)
 }
 

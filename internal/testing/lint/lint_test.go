@@ -58,6 +58,7 @@ var rules = map[string]rule{
 	"errors":      errorNames,
 	"effects":     sideEffects,
 	"length":      length,
+	"exports":     exports,
 	"comment":     packageComment,
 	"gofmt":       gofmt,
 }

@@ -31,6 +31,11 @@ func TestRulesBite(t *testing.T) {
 			"collectives/a.go": "package collectives\nimport _ \"example.org/m/device/shm\"\n",
 			"mesh/a.go":        "package mesh\nimport _ \"example.org/m/device/shm\"\n",
 		}, []string{"collectives may not import device/shm"}},
+		"new export": {exports, map[string]string{
+			"mesh/a.go":       "package mesh\ntype Address struct{ Fresh, old int }\nfunc (a *Address) Novel() {}\nfunc ReportCoreDump() {}\n",
+			"mesh/b.go":       "package mesh\ntype inner struct{ Free int }\nfunc f() { var Local int }\nconst Added = 1\n",
+			"device/tcp/a.go": "package tcp\nfunc Anything() {}\n",
+		}, []string{"mesh.Address.Fresh is newly", "mesh.Address.Novel is newly", "mesh.Added is newly"}},
 		"folder without a place": {imports, map[string]string{
 			"stuff/a.go": "package stuff\n",
 		}, []string{"no place for folder stuff"}},

@@ -58,7 +58,7 @@ const addPeer = "keep a second instance or decoder ready, with the plugin, the s
 
 // diagnose says why a stream has not survived, and what to do.
 func diagnose(s Stream, row proxy.InstanceStatus) (problem, advice string) {
-	const install = "install serry-vllm or serry-sglang in the engine's Python, and restart it"
+	const install = "install serry-streams in the engine's Python, and restart it"
 	const swap = "upgrade the router, or put it in front of the proxy"
 	switch {
 	case s.Rejected:

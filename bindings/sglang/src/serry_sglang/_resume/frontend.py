@@ -149,8 +149,8 @@ class Generation:
         session, report = self._session, getattr(choice.state, "serry_report", None)
         if report is None:
             if session.continues:
-                raise _Refusal("the new instance's scheduler lacks the plugin serry-sglang")
-            self._obstacle = "its instance's scheduler lacks the plugin serry-sglang"
+                raise _Refusal("the new instance's scheduler lacks the plugin serry-streams")
+            self._obstacle = "its instance's scheduler lacks the plugin serry-streams"
             return
         assert self._model
         session.prompts.setdefault(choice.index, report.prompt)
