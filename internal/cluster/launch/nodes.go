@@ -99,6 +99,10 @@ func registerNode(ctx context.Context, store rendezvous.Store, cfg *Config) (*no
 	if err != nil {
 		return nil, err
 	}
+	if claims > 1 && cfg.isLate() && n.isBeating(ctx) { // its ranks would replace the running ones
+		_, _ = n.store.Add(ctx, n.key("claims"), -1)
+		return nil, fmt.Errorf("a running launcher has --node-rank %d already: take a free one", cfg.Node)
+	}
 	if claims > 1 {
 		n.log.Warn("another launcher has used this --node-rank; if it is still running, ranks are duplicated",
 			"node", cfg.Node)
@@ -128,6 +132,18 @@ func registerNode(ctx context.Context, store rendezvous.Store, cfg *Config) (*no
 	}
 	n.life, n.end = context.WithCancel(context.Background())
 	return n, nil
+}
+
+// isBeating reports whether another launcher sends heartbeats for this node.
+func (n *nodes) isBeating(ctx context.Context) bool {
+	before, err := n.store.Add(ctx, n.key("beat"), 0)
+	for began := time.Now(); err == nil && time.Since(began) < 3*beatTime; sleep(ctx, lingerPoll) {
+		var now int64
+		if now, err = n.store.Add(ctx, n.key("beat"), 0); err == nil && now != before {
+			return true
+		}
+	}
+	return false
 }
 
 func (n *nodes) key(name string) string { return n.keyOf(n.cfg.Node, name) }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/serry-project/serry/internal/cluster/launch"
 	"github.com/serry-project/serry/internal/testing/harness"
+	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/rendezvous"
 )
 
@@ -77,4 +78,16 @@ func TestRunIsThatOfNodeZero(t *testing.T) {
 	require.Equal(t, zero.RunID(), one.RunID())
 	require.NoError(t, one.Wait())
 	require.NoError(t, zero.Wait())
+}
+
+// The ranks of a later node only join, and would take the places of those of a launcher that still runs.
+func TestALaterNodeRankIsUsedOnce(t *testing.T) {
+	long.Slow(t)
+	cfg, out := node(t, 1, outside(t), "job", "env=SERRY_REJOIN", "env=SERRY_SIZE_RANGE", "hang")
+	cfg.MinNodes = 1
+	start(t, cfg)
+	out.await(t, "SERRY_REJOIN=1\n", 1)
+	out.await(t, "SERRY_SIZE_RANGE=1:2\n", 1)
+	_, err := launch.New(t.Context(), cfg)
+	require.ErrorContains(t, err, "has --node-rank 1 already")
 }
