@@ -250,7 +250,7 @@ func (f *runFlags) check() error {
 	want(slices.Contains([]string{"auto", "always", "never"}, f.color), "--color", f.color, "auto, always or never")
 	ranks := want(1 <= f.Ranks && f.Ranks <= slots.Max, "--ranks", f.Ranks, "at least 1, at most %d", slots.Max)
 	if want(f.Nodes >= 1, "--nnodes", f.Nodes, "at least 1") {
-		want(0 <= f.Node && f.Node < f.Nodes, "--node-rank", f.Node, "a number from 0 to %d, because --nnodes is %d", f.Nodes-1, f.Nodes)
+		want(0 <= f.Node && f.Node < f.Nodes, "--node-rank", f.Node, "a number from 0 to %d, because --nnodes is %s", f.Nodes-1, nodesValue{&f.MinNodes, &f.Nodes})
 		want(!ranks || f.Nodes <= slots.Max/f.Ranks, "--nnodes", f.Nodes, "at most %d with --ranks %d: a world has at most %d ranks", slots.Max/max(f.Ranks, 1), f.Ranks, slots.Max)
 	}
 	want(f.MaxRestarts >= launch.Unlimited, "--max-restarts", f.MaxRestarts, "a number from 0, or %d for no limit", launch.Unlimited)

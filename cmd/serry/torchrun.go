@@ -175,8 +175,14 @@ func (v ranksValue) Set(s string) (err error) {
 // nodesValue is the value of --nnodes: a number, or MIN:MAX.
 type nodesValue struct{ least, most *int }
 
-func (v nodesValue) String() string { return strconv.Itoa(*v.most) }
-func (v nodesValue) Type() string   { return "int" }
+func (v nodesValue) String() string {
+	if *v.least > 0 {
+		return fmt.Sprintf("%d:%d", *v.least, *v.most)
+	}
+	return strconv.Itoa(*v.most)
+}
+
+func (v nodesValue) Type() string { return "int" }
 
 func (v nodesValue) Set(s string) error {
 	first, second, isRange := strings.Cut(s, ":")
@@ -208,7 +214,7 @@ func checkRange(f *runFlags, flags *pflag.FlagSet) error {
 		return errors.New("--slurm needs a fixed --nnodes: with MIN:MAX, give --node-rank and --rdzv instead")
 	case !flags.Changed("node-rank"):
 		return fmt.Errorf("--nnodes %d:%d needs --node-rank, because no rank is ever renumbered: "+
-			"hosts 0 to %d start the job, and the others join it", f.MinNodes, f.Nodes, f.MinNodes-1)
+			"the hosts below %[1]d start the job, and the others join it", f.MinNodes, f.Nodes)
 	}
 	return nil
 }

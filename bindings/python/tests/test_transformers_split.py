@@ -56,7 +56,7 @@ def has_roles(rank, folder):
                 while experts.ranks != after:
                     assert torch.equal(moe_models.generate(model, 1, 3)[1], logits)
             (folder / "end3").touch()
-            for _ in range(20):
+            while not (folder / "refused").exists():
                 assert torch.equal(moe_models.generate(model, 1, 3)[1], logits)
             assert experts.ranks == (0, 3, 4), "the least size has kept rank 3"
             assert not experts.local_experts and not len(model.model.layers[0].mlp.experts.down_proj)
@@ -76,6 +76,8 @@ def test_expert_ranks_come_and_go_without_changing_a_bit(tmp_path):
             job.add(has_roles, rank, tmp_path, WORLD_SIZE=str(max(rank + 1, 3)), SERRY_REJOIN=str(int(rank > 2)))
         job.until((tmp_path / "grow").exists)
         job.add(has_roles, 4, tmp_path, WORLD_SIZE="5", SERRY_REJOIN="1")
+        job.until(lambda: "rank 3 cannot drain yet" in job.output(3), dead=[1, 2])
+        (tmp_path / "refused").touch()
         job.results(dead=[1])
 
 

@@ -2,7 +2,11 @@
 // It has no clocks, locks or I/O.
 package risk
 
-import "github.com/serry-project/serry/ep/route"
+import (
+	"slices"
+
+	"github.com/serry-project/serry/ep/route"
+)
 
 // Experts counts the experts whose live replicas are on at most one rank, and those on at most one host.
 // A count of 0 means that any one such loss leaves every expert a replica.
@@ -68,12 +72,14 @@ func (w *Watch) Examine(p *route.Placement, version uint64, members []Member, fi
 	active := w.update(version, members)
 	v := Verdict{Experts: count(p, active, w.hosts)}
 	var moved []int
+	planned := slices.Clone(w.hosts)
 	for _, m := range members {
-		if m.Host != hostOf(firstHosts, m.Rank) {
-			moved = append(moved, m.Rank)
+		// A rank that was vacant when a higher one joined has no first host, and so has not moved.
+		if first := hostOf(firstHosts, m.Rank); first != 0 && first != m.Host {
+			moved, planned[m.Rank] = append(moved, m.Rank), first
 		}
 	}
-	if len(moved) > 0 && !w.warnedOfMoves && v.Host > count(p, active, firstHosts).Host {
+	if len(moved) > 0 && !w.warnedOfMoves && v.Host > count(p, active, planned).Host {
 		v.Moved, w.warnedOfMoves = moved, true
 	}
 	all := route.All(p.Ranks)

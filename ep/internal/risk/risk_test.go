@@ -40,3 +40,9 @@ func TestPlacementWithoutProtectionGivesNoWarning(t *testing.T) {
 	got := w.Examine(p, 2, []Member{{0, 1, 10}, {1, 2, 10}}, []uint64{10, 20, 30})
 	require.Equal(t, Verdict{Experts: Experts{3, 3}}, got)
 }
+
+func TestARankThatFillsAGapHasNotMoved(t *testing.T) {
+	p := &route.Placement{Experts: 1, Ranks: 3, Replicas: [][]int{{0, 1}}}
+	members := []Member{{0, 1, 7}, {1, 1, 7}, {2, 1, 7}}
+	require.Empty(t, new(Watch).Examine(p, 1, members, []uint64{7, 0, 7}).Moved)
+}

@@ -70,7 +70,7 @@ var (
 			"but the bits depend on how ranks are placed on hosts. Must be the same on all ranks.")
 	Heartbeat = add(duration("SERRY_HEARTBEAT", "100ms", time.Millisecond, time.Minute)).
 			does("Interval between heartbeats to other hosts. If it is not set, it is a tenth of SERRY_HEARTBEAT_LIMIT, and at most 5s. " +
-			"A link to a rank with a shorter limit beats at a tenth of that.")
+			"It must be at most half of that limit. A link to a rank with a shorter limit beats at a tenth of that.")
 	HeartbeatLimit = add(duration("SERRY_HEARTBEAT_LIMIT", "1s", 5*time.Millisecond, time.Hour)).
 			does("A rank on another host is suspected to have failed after this long without a heartbeat.")
 	MinSize = add(integer("SERRY_MIN_SIZE", "0", 0, 1024)).

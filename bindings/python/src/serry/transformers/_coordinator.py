@@ -34,6 +34,7 @@ _log = logging.getLogger("serry.transformers")
 
 _SAVE_WAIT = 1.0  # seconds for which a save inside a block waits for other ranks that may save too
 
+_STOP_SPREAD = 2.0  # seconds by which the ranks of a job may differ when they are told to stop
 _SPARES_OTHERS = "in generate or serving(), so that no other rank waits for it"
 
 _coordinators: weakref.WeakKeyDictionary[Any, Coordinator] = weakref.WeakKeyDictionary()  # by default group
@@ -74,6 +75,7 @@ class Coordinator:
         self._checked = UNFILLED  # the epoch for which the missing experts were last counted
         self.wants_drain = False
         """The program has called drain."""
+        self._refused_at = 0.0
         self.standby, self.blocks = Standby(self._stand_by, self._sleep), Blocks(self)
 
     def add(self, state: State, options: Options, holds: bool) -> Model:
@@ -286,6 +288,8 @@ class Coordinator:
         if decision.errors or decision.admits and self._admit(calls):
             self._idle_since = 0.0
             return False
+        if own.kind == Kind.FINISH and self.wants_drain and team.rank not in decision.leaving:
+            self._note_refusal()
         if decision.leaving:
             return self._hand_over(own, first, calls, team.rank in decision.leaving)
         if decision.may_repair and any(call.placed != team.epoch for call in calls.values()):
@@ -302,6 +306,18 @@ class Coordinator:
                 raise
             self._missed = error  # a rank that left its block now could not help when the experts are back
         return first.key == own.key
+
+    def _note_refusal(self) -> None:
+        """Warns once, and not while the other ranks may just be getting the same signal."""
+        self._refused_at = self._refused_at or time.monotonic()
+        if time.monotonic() - self._refused_at > _STOP_SPREAD:
+            self._refused_at = math.inf
+            _log.warning(
+                "serry.transformers: rank %d cannot drain yet, and goes on serving: at least %d ranks must stay, "
+                "and every expert needs a holder among them; add a rank",
+                self.team.rank,
+                self.team.min_ranks(),
+            )
 
     def _hand_over(self, own: Call, first: Call, calls: dict[int, Call], leaves: bool) -> bool:
         """Moves the experts off the ranks whose drains are granted. It reports whether this rank may now leave."""

@@ -45,6 +45,7 @@ class Model:
         self.step: tuple[int, tuple[int, ...]] | None = None
         """The epoch and the ranks with which the open step of the training began."""
         self._step_failed = False
+        self._known = set(range(team.admitted))  # later growth can leave gaps, which are no losses
         self._holders: list[list[int]] = []  # of each expert, in the buffer's placement
 
     def status(self) -> int:
@@ -63,6 +64,7 @@ class Model:
     @span("repair")
     def repair(self, in_loop: bool) -> None:
         """Raises Interrupted or RankLost if a rank is lost meanwhile. in_loop: next_step has been called."""
+        self._known.update(self._team.ranks)
         self.repairer.run(in_loop)
         if not self.repairer.missing:
             placement = self.repairer.placement
@@ -91,7 +93,7 @@ class Model:
         """Raises SourceLost if none of the ranks of the last round has some expert."""
         team = self._team
         if missing := self.missing():
-            lost = tuple(rank for rank in range(team.admitted) if rank not in team.ranks)
+            lost = tuple(sorted(self._known.difference(team.ranks)))
             cause = f"after the loss of the ranks {list(lost)}" if lost else "and no replacement has them"
             trains = self.state.trains or self.repairer.others_train
             advice = "Restart from the last checkpoint" if trains else "Start those ranks again"
