@@ -18,6 +18,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"sync/atomic"
 	"syscall"
@@ -214,6 +215,51 @@ func TestAnOwnerThatMissesARotation(t *testing.T) {
 	require.Contains(t, stat(), "refuses the first line of SERRY_SECRET_FILE")
 	swapFile(t, common, next, p.output)
 	require.Regexp(t, "new connections to the owner behind fail: .*authentication failed", stat())
+}
+
+// A master that an owner refuses must not conclude that the owner has exited.
+func TestARestartedMasterKeepsAnOwnerWithAnotherSecret(t *testing.T) {
+	long.Slow(t)
+	old, next := strings.Repeat("old", 11)+"\n", strings.Repeat("new", 11)+"\n"
+	for _, encrypt := range []string{"off", "on"} {
+		t.Run("encrypt="+encrypt, func(t *testing.T) {
+			common, own := filepath.Join(t.TempDir(), "common"), filepath.Join(t.TempDir(), "own")
+			swapFile(t, common, old)
+			swapFile(t, own, old)
+			t.Setenv("SERRY_ENCRYPT", encrypt)
+			t.Setenv("SERRY_SECRET_FILE", common)
+			p, flags := &testPool{t: t}, fmt.Sprintf("--listen %s --dir %s", freePort(t), t.TempDir())
+			p.startMaster(flags)
+			t.Setenv("SERRY_SECRET_FILE", own)
+			p.serve("--memory 32MiB --name late")
+			dying, _ := p.serve("--memory 32MiB --name dying")
+			t.Setenv("SERRY_SECRET_FILE", common)
+			for _, key := range []string{"kept", "removed"} {
+				p.store(0, "value", "put --pin hard --replicas 2", key)
+			}
+
+			p.stop(p.master, p.output)
+			swapFile(t, common, next)
+			p.startMaster(flags)
+			p.output.await(t, "the handshake with an owner failed", 2)
+			require.Regexp(t, `late +memory +away`, p.store(0, "", "stat"))
+			p.store(3, "", "rm removed") // the master knows no such key now, but records the removal
+
+			// The master still notices an exit.
+			require.NoError(t, dying.Process.Kill())
+			awaitStat := func(pattern string, want bool) {
+				for deadline := time.Now().Add(2 * time.Minute); regexp.MustCompile(pattern).MatchString(p.store(0, "", "stat")) != want; {
+					require.True(t, time.Now().Before(deadline), pattern)
+				}
+			}
+			awaitStat("dying", false)
+
+			swapFile(t, own, next)
+			awaitStat(`late +memory +ok`, true)
+			require.Equal(t, "value", p.store(0, "", "get kept"))
+			p.store(3, "", "get removed")
+		})
+	}
 }
 
 // awaitAll waits until a rank's process, other than the one given, is in a view of three, and returns it.

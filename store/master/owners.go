@@ -2,11 +2,14 @@ package master
 
 import (
 	"context"
+	"errors"
 	"net/netip"
 	"slices"
+	"time"
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/base/codec"
 	"github.com/serry-project/serry/internal/transport/peernet"
@@ -113,11 +116,7 @@ func (p *prober) start(owner []byte) context.CancelFunc {
 	}
 	l.running.Go(func() {
 		defer bug.Caught()
-		peer := l.channel.Peer(address)
-		defer peer.Close()
-		select {
-		case <-ctx.Done():
-		case <-peer.Done():
+		if l.awaitExit(ctx, address) {
 			_ = l.with(func(c *catalog.Catalog) {
 				c.Owners.Dead(owner)
 				l.broadcast()
@@ -125,6 +124,34 @@ func (p *prober) start(owner []byte) context.CancelFunc {
 		}
 	})
 	return cancel
+}
+
+// reprobeDelay is how long the master waits before it connects again to an owner that has refused it.
+const reprobeDelay = time.Second
+
+// awaitExit returns true once an owner has certainly exited, and false if ctx ends first. A Peer also ends when the handshake fails over a
+// secret, a certificate or a version. That proves no exit: the owner may still hold its objects, and return once its settings are fixed.
+func (l *leader) awaitExit(ctx context.Context, owner peernet.Address) bool {
+	for warned := false; ; warned = true {
+		peer := l.channel.Peer(owner)
+		select {
+		case <-ctx.Done():
+		case <-peer.Done():
+		}
+		err := peer.Err()
+		_ = peer.Close()
+		if errors.Is(err, peernet.ErrAbsent) || errors.Is(err, peernet.ErrProtocol) {
+			return true
+		}
+		if !warned && errors.Is(err, device.ErrLost) {
+			l.cfg.Log.Warn("the handshake with an owner failed; its segments count as away until it returns", "name", owner.Name, "error", err)
+		}
+		select {
+		case <-ctx.Done():
+			return false
+		case <-time.After(reprobeDelay):
+		}
+	}
 }
 
 // canReach reports whether the master could connect to an owner. It cannot if the owner listens only on the loopback of another host, and a

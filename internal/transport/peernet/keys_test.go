@@ -56,6 +56,18 @@ func TestOneCommonSecretSuffices(t *testing.T) {
 	}
 }
 
+func TestARefusalOutranksAnAddressWithoutAListener(t *testing.T) {
+	a, b := withSecret(t, secretOf(t, "a", false)), withSecret(t, secretOf(t, "b", false))
+	closed, err := net.Listen("tcp", "127.0.0.1:0")
+	require.NoError(t, err)
+	require.NoError(t, closed.Close())
+	at := b.Address()
+	at.TCP = append(slices.Clone(at.TCP), closed.Addr().String())
+	_, err = a.Peer(at).Call(short(t), methodEcho, nil)
+	require.ErrorIs(t, err, ErrSecret)
+	require.NotErrorIs(t, err, ErrAbsent)
+}
+
 func TestAFileAndAVariableWithTheSameLines(t *testing.T) {
 	whole, err := keyfile.OpenSecret(strings.Repeat("a", 32)+"\n"+strings.Repeat("b", 32), nil)
 	require.NoError(t, err)

@@ -157,13 +157,14 @@ func (p *Peer) run(first attempt) {
 }
 
 // Done returns a channel that is closed when the peer's process has exited, restarted or closed its Channel, and by Close. A peer that
-// merely stops answering never closes it.
+// merely stops answering never closes it. A refused handshake closes it too, although the process may still run: see Err.
 func (p *Peer) Done() <-chan struct{} {
 	p.watch()
 	return p.tasks.ctx.Done()
 }
 
 // Err returns nil until Done is closed. After that the error wraps device.ErrLost, or device.ErrClosed if this side closed the Peer.
+// The peer has certainly ended only if the error also wraps ErrAbsent or ErrProtocol.
 func (p *Peer) Err() error { return context.Cause(p.tasks.ctx) }
 
 // Remote returns one-sided access to the regions of the peer's channel. Every call returns the same value, which is closed when Done is.

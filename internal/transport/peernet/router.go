@@ -154,5 +154,10 @@ func (r *router) race(ctx context.Context, kind Kind, avoid *path) attempt {
 	if i := slices.IndexFunc(errs, func(err error) bool { return !final(err) }); i >= 0 && gone == nil {
 		return attempt{err: errors.Join(errs...)}
 	}
+	// Callers take ErrAbsent and ErrProtocol as proof of an exit, so a path on which the peer may have refused us outranks those.
+	mayRun := func(err error) bool { return !errors.Is(err, ErrAbsent) && !errors.Is(err, ErrProtocol) }
+	if i := slices.IndexFunc(errs, mayRun); i >= 0 && gone == nil {
+		return attempt{err: lostError{errs[i]}}
+	}
 	return attempt{err: lostError{cmp.Or(gone, errs[len(errs)-1])}}
 }
