@@ -81,7 +81,7 @@ func proxyCommand() *cobra.Command {
 }
 
 func runProxy(cmd *cobra.Command, o *proxyFlags) error {
-	s := catch()
+	s := catchForServer()
 	defer s.release()
 	l, err := listenFlag("--host and --port", net.JoinHostPort(strings.Trim(o.host, "[]"), strconv.Itoa(o.port)))
 	if err != nil {

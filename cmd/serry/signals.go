@@ -24,6 +24,7 @@ type signals struct {
 	got    chan os.Signal
 	done   chan struct{}
 	tasks  sync.WaitGroup
+	window func(syscall.Signal) time.Duration // how long after a signal the same one counts as a duplicate
 
 	mu       sync.Mutex
 	launcher *launch.Launcher
@@ -32,8 +33,15 @@ type signals struct {
 }
 
 // catch begins to receive the signals that stop a command: Ctrl-C, SIGTERM, SIGHUP, and the given ones.
-func catch(more ...os.Signal) *signals {
-	s := &signals{got: make(chan os.Signal, 8), done: make(chan struct{}), again: make(chan struct{})}
+func catch(more ...os.Signal) *signals { return catchWithWindow(duplicateWindow, more...) }
+
+// catchForServer is catch for a server whose log tells the operator that a second signal skips the grace period.
+func catchForServer() *signals {
+	return catchWithWindow(func(syscall.Signal) time.Duration { return shortWindow })
+}
+
+func catchWithWindow(window func(syscall.Signal) time.Duration, more ...os.Signal) *signals {
+	s := &signals{got: make(chan os.Signal, 8), done: make(chan struct{}), again: make(chan struct{}), window: window}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	// Catch SIGPIPE too, so that the launcher and its ranks keep running if the reader of our output exits.
 	want := []os.Signal{os.Interrupt, syscall.SIGTERM, syscall.SIGPIPE}
@@ -56,11 +64,14 @@ func catch(more ...os.Signal) *signals {
 	return s
 }
 
+// shortWindow covers a signal that is sent to both a process and its group, but not one that a person repeats.
+const shortWindow = 200 * time.Millisecond
+
 // duplicateWindow is how long after a signal the same one counts as a duplicate, and not as a request to skip the grace period.
 // timeout(1) and systemd signal both the process and its group. The window for Ctrl-C is short, because a person may press it twice.
 func duplicateWindow(sig syscall.Signal) time.Duration {
 	if sig == syscall.SIGINT {
-		return 200 * time.Millisecond
+		return shortWindow
 	}
 	return 2 * time.Second
 }
@@ -68,7 +79,7 @@ func duplicateWindow(sig syscall.Signal) time.Duration {
 func (s *signals) take(sig syscall.Signal) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if n := len(s.all); n > 0 && s.all[n-1] == sig && time.Since(s.last) < duplicateWindow(sig) {
+	if n := len(s.all); n > 0 && s.all[n-1] == sig && time.Since(s.last) < s.window(sig) {
 		return
 	}
 	s.all, s.last = append(s.all, sig), time.Now()

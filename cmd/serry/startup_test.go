@@ -3,15 +3,20 @@ package main
 import (
 	"bytes"
 	"fmt"
+	"net/http"
+	"net/http/httptest"
 	"os"
 	"os/exec"
 	"strconv"
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/proxy/mockengine"
+	"github.com/serry-project/serry/internal/proxy/policy"
 	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/rendezvous"
 )
@@ -52,6 +57,43 @@ func TestDoubledSignalKeepsGrace(t *testing.T) {
 	s.last = s.last.Add(-duplicateWindow(syscall.SIGTERM))
 	s.take(syscall.SIGTERM)
 	require.Len(t, s.all, 2, "a later signal does skip the grace period")
+}
+
+func TestDoubledSignalKeepsAServersGrace(t *testing.T) {
+	s := catchForServer()
+	defer s.release()
+	begun := time.Now()
+	s.take(syscall.SIGTERM)
+	s.take(syscall.SIGTERM)
+	require.True(t, len(s.all) == 1 || time.Since(begun) >= shortWindow)
+}
+
+func TestSecondSIGTERMStopsAServer(t *testing.T) {
+	t.Parallel()
+	signalTwice := func(cmd *exec.Cmd, out *output) {
+		require.NoError(t, cmd.Process.Signal(syscall.SIGTERM))
+		out.await(t, "a second signal", 1)
+		time.Sleep(shortWindow)
+		require.NoError(t, cmd.Process.Signal(syscall.SIGTERM))
+		require.Zero(t, exitCodeOf(t, cmd, out), out)
+	}
+	engine := httptest.NewServer(&mockengine.Engine{Role: policy.Plain, Interval: time.Second})
+	t.Cleanup(engine.Close)
+	proxy, out := process(t, args("proxy --port 0 --grace 1h --instance", engine.URL))
+	out.await(t, "instance is ready", 1)
+	url, _, _ := strings.Cut(out.String(), "\n")
+	response, err := http.Post(url+"/v1/completions", "", strings.NewReader(`{"prompt":"a","stream":true,"max_tokens":1000}`))
+	require.NoError(t, err)
+	defer response.Body.Close()
+	signalTwice(proxy, out)
+	require.Contains(t, out.String(), "ending the unfinished requests")
+
+	p := &testPool{t: t}
+	p.startMaster("--listen", freePort(t), "--dir", t.TempDir())
+	owner, out := p.serve("--memory 32MiB --grace 1h") // its drain waits for a replacement
+	p.store(0, "value", "put key")
+	signalTwice(owner, out)
+	require.Contains(t, out.String(), "context canceled")
 }
 
 func TestStatusOfLauncher(t *testing.T) {

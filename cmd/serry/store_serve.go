@@ -49,7 +49,7 @@ func (c *storeFlags) serveCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "serve", Short: "Contribute memory and disks to the pool", Long: serveHelp, Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			s := catch()
+			s := catchForServer()
 			defer s.release()
 			c.Memory = memory
 			if v.memoryFile != "" {

@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+from unittest import mock
 
 import pytest
 import torch
@@ -243,3 +244,17 @@ def test_only_a_ranks_own_failure_ends_the_start(tmp_path):
     launcher._take(exited | {"reason": "the rendezvous was lost before it could join"})
     with pytest.raises(Refused, match="was killed by SIGKILL"):
         launcher._take(exited)
+
+
+def test_the_proxy_gets_a_doubled_signal_once_and_at_once(tmp_path, monkeypatch):
+    launcher = _launcher.Launcher(Settings(str(tmp_path), 2, 1, 2, 30, 30, []), [], [], [], lambda *_, **__: None)
+    proxy, killpg = mock.Mock(**{"poll.side_effect": [None, 0]}), mock.Mock()
+    launcher._children["serry proxy"], launcher._serving = proxy, True
+    monkeypatch.setattr(_launcher, "_DUPLICATE", 3600)
+    monkeypatch.setattr(_launcher.os, "killpg", killpg)
+    launcher._count_signal()
+    proxy.terminate.assert_called_once()
+    launcher._count_signal()
+    launcher._stop()
+    proxy.terminate.assert_called_once()
+    killpg.assert_not_called()

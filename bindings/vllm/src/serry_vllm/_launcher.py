@@ -29,6 +29,7 @@ Say = Callable[..., None]
 """Takes the name of an event, a sentence for people, and fields for programs."""
 
 _TICK, _PROGRESS = 0.2, 15.0
+_DUPLICATE = 0.2  # as in the proxy, a signal within so many seconds of the last is a duplicate
 _SERRY = [sys.executable, "-m", "_serry_command"]
 _PR_SET_PDEATHSIG = 1
 
@@ -46,6 +47,8 @@ class Launcher:
         self._world, self._dead = World(settings.shares.ranks, replicas=settings.replicas), set[str]()
         self._began = self._said = time.monotonic()
         self._published, self._signals = "", 0
+        self._signalled_at = 0.0
+        self._signalled_proxy: subprocess.Popen[bytes] | None = None  # set once it has got the first signal
         self._serving = self._stopping = False
 
     def run(self) -> None:
@@ -72,7 +75,13 @@ class Launcher:
             self._stop()
 
     def _count_signal(self, *_: Any) -> None:
-        self._signals += 1
+        """Passes the first signal to the proxy at once. systemd signals the proxy too, which would take a later one for a second."""
+        if self._signals and time.monotonic() < self._signalled_at + _DUPLICATE:
+            return
+        self._signals, self._signalled_at = self._signals + 1, time.monotonic()
+        if self._signals == 1 and self._serving and not self._stopping and (proxy := self._children.get("serry proxy")):
+            proxy.terminate()
+            self._signalled_proxy = proxy
 
     def _spawn(self, name: str, command: list[str], **options: Any) -> subprocess.Popen[bytes]:
         """Starts a child that gets signals only from the launcher, and SIGTERM if the launcher is killed."""
@@ -273,7 +282,7 @@ class Launcher:
         time.sleep(_TICK)  # for the last output of a child that has failed
         self._stopping = True
         for child in self._children.values():
-            sent, deadline = 0, time.monotonic() + self._proxy.grace + 35
+            sent, deadline = int(child is self._signalled_proxy), time.monotonic() + self._proxy.grace + 35
             while child.poll() is None:
                 if time.monotonic() > deadline:
                     child.kill()
