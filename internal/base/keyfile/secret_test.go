@@ -81,6 +81,8 @@ func TestAFileThatIsSomethingElseIsRefused(t *testing.T) {
 		"[\"a\",\n\"%s\"]":                                 "JSON",
 		"apiVersion: v1\nsecret: %s\n":                     "YAML",
 		"data:\n  secret: %s\n":                            "YAML",
+		"- old-secret-of-some-length\n- %s\n":              "YAML",
+		"# secrets\r\n  - \"%s\"\r\n":                      "YAML",
 		"[default]\nsecret = %s\n":                         "INI",
 		"USER=admin\nSECRET=%s\n":                          "a list of variables",
 		"<secret>\n%s\n</secret>\n":                        "XML",
@@ -111,6 +113,29 @@ func TestAShortSecretWorksWithAWarning(t *testing.T) {
 		require.Contains(t, log.String(), warning)
 		require.Equal(t, warning == "", log.String() == "")
 		require.NotContains(t, log.String(), "sesame")
+	}
+}
+
+func TestALineWithSyntaxWorksWithAWarning(t *testing.T) {
+	for text, warning := range map[string]string{
+		"SERRY_SECRET=" + strong:                                         "NAME=value",
+		"export SERRY_SECRET=" + strong + "==":                           "NAME=value",
+		strong + "\nSERRY_SECRET = " + strong:                            "NAME=value", // a rotation away from such a line
+		"secret: " + strong:                                              "YAML",
+		"- " + strong:                                                    "YAML",
+		strings.Repeat("A", 43) + "=":                                    "",
+		strings.Repeat("A", 22) + "==":                                   "",
+		strings.Repeat("A", 22) + "==\n" + strings.Repeat("B", 43) + "=": "",
+		"-" + strong + "\n-_" + strong:                                   "", // Base64 for URLs
+	} {
+		useFile(t, text+"\n")
+		log := &logged{}
+		s, err := OpenSecret("", slog.New(slog.NewTextHandler(log, nil)))
+		require.NoError(t, err)
+		require.Subset(t, []string(s.Get()), strings.Split(text, "\n"))
+		require.Contains(t, log.String(), warning)
+		require.Equal(t, warning == "", log.String() == "", text)
+		require.NotContains(t, log.String(), strong)
 	}
 }
 

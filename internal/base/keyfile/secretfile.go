@@ -29,11 +29,19 @@ var formats = []struct {
 }{
 	{"JSON", regexp.MustCompile(`(?m)^\s*([{\[]|[}\]],?|"[^"\n]*"\s*: .*)\s*$`)},
 	{"YAML", regexp.MustCompile(`(?m)^(---|[\w-]+:( [|>]-?)?|[\w-]+: .*\n[\w-]+: .*)\s*$`)},
+	// Every line must be an item or a comment, so that a rotation away from a secret that begins with "- " works.
+	{"YAML", regexp.MustCompile(`\A(\s*#.*\n)*\s*-[ \t].*(\n\s*(#|-[ \t]).*)*\z`)},
 	{"INI or TOML", regexp.MustCompile(`(?m)^\[[\w .-]+\]\s*\n.*=`)},
 	{"a list of variables", regexp.MustCompile(`(?m)^((export )?[A-Z_][A-Z0-9_]*=[^=\n].*(\n+|$)){2}`)},
 	{"XML", regexp.MustCompile(`(?m)^\s*(<\?xml .*|</[\w:-]+>)\s*$`)},
 	{"PEM after other text", regexp.MustCompile(`(?m)^-----(BEGIN|END) `)},
 }
+
+// assignment matches a line that sets a variable, as in an env file. The padding of Base64 does not match, because no value follows it.
+var assignment = regexp.MustCompile(`^(export\s+)?[A-Z_][A-Z0-9_]*\s*=\s*[^=\s].*$`)
+
+// yamlLine matches a line that is an item of a YAML list, or a key with its value.
+var yamlLine = regexp.MustCompile(`^(-|[\w-]+:)[ \t]+\S.*$`)
 
 // wrappedBase64 matches Base64 that a tool has wrapped, if its last line is short enough to be guessed.
 var wrappedBase64 = regexp.MustCompile(`^(([A-Za-z0-9+/]{64}\n)+|([A-Za-z0-9+/]{76}\n)+)([A-Za-z0-9+/=]{4}){1,3}$`)
@@ -119,6 +127,10 @@ func (s Secrets) doubt(encrypts bool) string {
 			"rotate to the output of `openssl rand -hex 32`, and then delete that line", minUnguessable)
 	case isJSON(s[0]):
 		return "the file looks like JSON, and the secret is its whole line, not a value in it"
+	case slices.ContainsFunc(s, assignment.MatchString):
+		return "a line looks like NAME=value, and the secret is the whole line, not the value in it"
+	case slices.ContainsFunc(s, yamlLine.MatchString):
+		return "a line looks like YAML, and the secret is the whole line, not the value in it"
 	}
 	return ""
 }
