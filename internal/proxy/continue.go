@@ -187,6 +187,26 @@ func notContinuable(why resume.Obstacle) *failure {
 	return f
 }
 
+// otherFields holds the lines of one event that a tracked stream does not write itself, such as "id:" and "retry:".
+type otherFields struct {
+	lines   []byte
+	hasData bool
+	at      int // where the rewritten data begins in the output
+}
+
+// flush ends the event, and adds its lines to out. If the stream has withheld the event's data, the lines are dropped too.
+func (f *otherFields) flush(out []byte) []byte {
+	switch {
+	case len(f.lines) == 0:
+	case !f.hasData:
+		out = append(append(out, f.lines...), '\n')
+	case len(out) > f.at:
+		out = slices.Insert(out, f.at, f.lines...)
+	}
+	*f = otherFields{}
+	return out
+}
+
 // rewrite passes a chunk of the decoder's events through the tracked stream. It returns the events for the client, which are valid until
 // the next call, and the failure, if any, that ends the attempt after them.
 func (a *attempt) rewrite(chunk []byte) ([]byte, *failure) {
@@ -194,13 +214,21 @@ func (a *attempt) rewrite(chunk []byte) ([]byte, *failure) {
 	defer func() { a.rewritten = either(cap(out) <= keptBuffer, out, nil) }()
 	a.checkRecord()
 	var name []byte
+	var fields otherFields
 	for line := range bytes.Lines(chunk) {
 		data, isData := bytes.CutPrefix(line, []byte("data:"))
 		data = bytes.TrimSpace(data)
+		if isData {
+			fields.hasData, fields.at = true, len(out)
+		}
 		var err error
 		switch {
 		case line[0] == ':':
 			out, err = a.stream.Comment(out, line)
+		case line[0] == '\n' || line[0] == '\r':
+			out = fields.flush(out)
+		case !isData && !a.wrapped && !bytes.HasPrefix(line, []byte("event:")):
+			fields.lines = append(fields.lines, line...)
 		case !isData:
 			// SGLang sends an "event:" line with chat events that have token ids. Keep it for the event that follows.
 			if a.api.last == nil && bytes.HasPrefix(line, []byte("event:")) {
@@ -230,7 +258,7 @@ func (a *attempt) rewrite(chunk []byte) ([]byte, *failure) {
 			return out, a.resumeFailure(err)
 		}
 		if s := a.prompted(); s != nil && s.Stopped() {
-			out, events.done, events.err = s.AppendEnd(out), true, context.Canceled
+			out, events.done, events.err = s.AppendEnd(fields.flush(out)), true, context.Canceled
 			break
 		}
 	}

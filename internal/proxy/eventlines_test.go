@@ -47,3 +47,13 @@ func TestEventsAreReadByTheStandard(t *testing.T) {
 	r.engines[0].fail(answer(http.StatusOK, eventStream, "data: {\"a\":\"b\ndata: c\"}\n\ndata: [DONE]\n\n"))
 	r.refused(r.post(streamed), http.StatusBadGateway, "invalid_response")
 }
+
+func TestATrackedStreamKeepsOtherFields(t *testing.T) {
+	r := startVLLM(t, 1, nil, nil)
+	const first, last = `data: {"choices":[{"index":0,"text":"x","token_ids":[1],"prompt_token_ids":[1]}]}`,
+		`data: {"choices":[{"index":0,"text":"y","token_ids":[2],"finish_reason":"length"}]}`
+	r.engines[0].fail(answer(http.StatusOK, eventStream, "id: 1\n"+first+"\n\nretry: 5\n\n"+last+"\nid: 2\n\nid: 3\ndata: [DONE]\n\n"))
+	text := r.post(streamed).text
+	require.NotContains(t, text, `"token_ids":[`, "the stream must be one that the proxy rewrites")
+	require.Regexp(t, `^id: 1\ndata: .*"x".*\n\nretry: 5\n\nid: 2\ndata: .*"y".*\n\nid: 3\ndata: \[DONE\]\n\n$`, text)
+}
