@@ -137,13 +137,12 @@ func registerNode(ctx context.Context, store rendezvous.Store, cfg *Config) (*no
 // isBeating reports whether another launcher sends heartbeats for this node.
 func (n *nodes) isBeating(ctx context.Context) bool {
 	before, err := n.store.Add(ctx, n.key("beat"), 0)
-	for began := time.Now(); err == nil && time.Since(began) < 3*beatTime; sleep(ctx, lingerPoll) {
-		var now int64
-		if now, err = n.store.Add(ctx, n.key("beat"), 0); err == nil && now != before {
-			return true
-		}
+	now := before
+	for end := time.Now().Add(3 * beatTime); err == nil && now == before && time.Now().Before(end); {
+		sleep(ctx, lingerPoll)
+		now, err = n.store.Add(ctx, n.key("beat"), 0)
 	}
-	return false
+	return err == nil && now != before
 }
 
 func (n *nodes) key(name string) string { return n.keyOf(n.cfg.Node, name) }
