@@ -272,5 +272,6 @@ def test_an_earlier_releases_values(reused, shape):
         return [o for o in deployment if o["kind"] != "Secret"]
 
     for more in {}, {"networkPolicy": ON, "encrypt": True, "monitoring": {"serviceMonitor": True, "alerts": True}}:
-        assert without_secrets(render(shape | more, chart=reused)) == without_secrets(render(shape | more))
-        assert notes(shape | more, chart=reused) == notes(shape | more)
+        kept = {"drainSeconds": 300}  # the earlier default, which Helm hands over like a value that the user has set
+        assert without_secrets(render(shape | more, chart=reused)) == without_secrets(render(shape | more | kept))
+        assert notes(shape | more, chart=reused) == notes(shape | more | kept)

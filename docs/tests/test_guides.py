@@ -28,6 +28,7 @@ LONG = {
     "install": r"ok +shared memory",
     "sglang": r'"completion_tokens": ?8',
     "sglang-elastic": r'"completion_tokens":8',
+    "split": r"Paris",
     "transformers": r"(?s)(finished with ranks \[0, 2\]; the logits are bit-identical.*){2}",
     "vllm": r'(?s)"finish_reason": ?"(length|stop)".*data: \[DONE\]',
     "vllm-pairs": r"hits_total\S+ [1-9]",
