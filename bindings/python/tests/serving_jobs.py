@@ -10,6 +10,7 @@ import re
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 import urllib.error
@@ -147,7 +148,7 @@ class Job(contextlib.ExitStack):
         return self.metric(rank, "serry_ep_missing_experts")
 
     def verdict(self, rank):
-        done = subprocess.run(["serry", "status", str(self.processes[rank].pid)], capture_output=True, text=True)
+        done = subprocess.run([sys.executable, "-m", "serry", "status", str(self.processes[rank].pid)], capture_output=True, text=True)
         return done.stdout
 
     def cause_outage(self):
@@ -194,4 +195,4 @@ class Example(Job):
         return bool(self._get("/health"))
 
     def verdict(self, rank):
-        return subprocess.run(["serry", "status", str(self.workers[rank]["pid"])], capture_output=True, text=True).stdout
+        return subprocess.run([sys.executable, "-m", "serry", "status", str(self.workers[rank]["pid"])], capture_output=True, text=True).stdout

@@ -285,14 +285,15 @@ def saves_a_model(_, folder):
 @pytest.mark.long
 def test_the_example_outlives_kills(tmp_path):
     (right,), port = ranks.run(saves_a_model, 1, tmp_path, group=False, **HOW), free_port()
-    command = ["serry", "run", "-n", "3", "--max-restarts", "9", "--", sys.executable, EXAMPLE, "--model", tmp_path, "--port", str(port)]
+    cli = [sys.executable, "-m", "serry"]
+    command = [*cli, "run", "-n", "3", "--max-restarts", "9", "--", sys.executable, EXAMPLE, "--model", tmp_path, "--port", str(port)]
 
     def ask(body=b"1 2 3"):
         with contextlib.suppress(urllib.error.URLError, ConnectionError):
             return urllib.request.urlopen(f"http://127.0.0.1:{port}", body, 120).read().decode()
 
     def pids():
-        done = subprocess.run(["serry", "status", "--json", str(launcher.pid)], capture_output=True, text=True)
+        done = subprocess.run([*cli, "status", "--json", str(launcher.pid)], capture_output=True, text=True)
         found = json.loads(done.stdout or "[]")
         return {r["rank"]: r["pid"] for world in found for r in world["ranks"] if r["state"] == "running"}
 
