@@ -61,6 +61,9 @@ func (m *Mesh) runAcceptor(s *peernet.Stream) (err error) {
 	case p == forMemory && unix, p == forLink && unix:
 		reason = "same host"
 		mem, deathIndex, err = m.exchangeMemory(t, false)
+		if err != nil && !isTransient(err) { // without a refusal, the dialler would try again instead of using TCP
+			return t.refuse(noMemory("%s", err))
+		}
 		if err != nil {
 			return err
 		}
@@ -124,7 +127,7 @@ func (m *Mesh) acceptMemory(t *handshake, mem *peerSegment, deathIndex uint32) e
 		m.dropMemory(old.mem, old.deathIndex)
 	}
 	m.pending[t.addr.Nonce] = pendingMemory{mem, deathIndex}
-	time.AfterFunc(2*handshakeTime, func() { // free the segment after a while, because the dialler may die before it sets up the link
+	time.AfterFunc(2*m.handshakeTime(), func() { // free the segment after a while, because the dialler may die before it sets up the link
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		if w := m.pending[t.addr.Nonce]; w.mem == mem {
@@ -165,7 +168,7 @@ func (m *Mesh) admit(why purpose, from Nonce) error {
 	case <-m.running:
 	case <-m.ctx.Done():
 		return errShutDown
-	case <-time.After(handshakeTime):
+	case <-time.After(m.handshakeTime()):
 		return toEndpoint(errBusy)
 	}
 	if err := m.checkDialler(why, from); err != nil && !isForgotten(err) {

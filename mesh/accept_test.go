@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"log/slog"
 	"net"
+	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
@@ -45,20 +46,10 @@ func TestLinkPastIdleConnections(t *testing.T) {
 	require.Empty(t, logged.b.String())
 }
 
-// breakUnixSocket gives an address a unix socket that closes its first connection.
-func breakUnixSocket(t *testing.T, at *Address) {
-	at.Unix += "-broken"
-	broken, err := net.Listen("unix", at.Unix)
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = broken.Close() })
-	go func() {
-		if c, err := broken.Accept(); err == nil {
-			c.Close()
-		}
-	}()
-}
+// breakUnixSocket gives an address a unix socket that this process cannot see.
+func breakUnixSocket(t *testing.T, at *Address) { at.Unix = filepath.Join(t.TempDir(), "s") }
 
-// A rank whose unix connection breaks during the handshake causes the warning about shared memory only if it is alive.
+// A rank whose unix socket cannot be reached causes the warning about shared memory only if it is alive.
 func TestOnlyALivePeerIsReportedAsNotSharingMemory(t *testing.T) {
 	for _, alive := range []bool{true, false} {
 		var logged lockedBuffer
@@ -71,7 +62,7 @@ func TestOnlyALivePeerIsReportedAsNotSharingMemory(t *testing.T) {
 		if !alive {
 			require.NoError(t, b.Close())
 		}
-		_, err = a.dial(short(t), at)
+		_, err = a.dial(short(t), at, func() {})
 		require.Equal(t, alive, err == nil, "%v", err)
 		require.NoError(t, a.Close())
 		require.Equal(t, alive, strings.Contains(logged.b.String(), "cannot share memory"), logged.b.String())

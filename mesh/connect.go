@@ -4,10 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
+	"sync"
 	"syscall"
 	"time"
 
 	"github.com/serry-project/serry/device"
+	"github.com/serry-project/serry/internal/base/bug"
 )
 
 // Connect links this process to the one at addr, or returns the existing peer. It retries until ctx ends, or for 10 seconds if ctx has no
@@ -39,9 +42,8 @@ func (m *Mesh) Connect(ctx context.Context, addr []byte) (*Peer, error) {
 			}
 		}
 		if mine {
-			p, err = m.dial(ctx, a)
-			changed = m.endDial(a.Nonce)
-			m.wg.Done()
+			d := m.awaitDial(ctx, a)
+			p, changed, err = d.peer, d.changed, d.err
 			if err == nil {
 				select {
 				case <-p.linked:
@@ -63,6 +65,38 @@ func (m *Mesh) Connect(ctx context.Context, addr []byte) (*Peer, error) {
 		case <-ctx.Done():
 			return nil, m.connectError(ctx, a, last)
 		}
+	}
+}
+
+// dialResult is the result of a dial, and the channel that endDial has returned for it.
+type dialResult struct {
+	peer    *Peer
+	changed <-chan struct{}
+	err     error
+}
+
+var errSlowHandshake = fmt.Errorf("it accepts connections, but has not answered yet: %w", os.ErrDeadlineExceeded)
+
+// awaitDial runs the dial that beginDial has reserved. If ctx ends during the handshake, awaitDial returns while the
+// handshake goes on, and the next Connect waits for that one.
+func (m *Mesh) awaitDial(ctx context.Context, a *Address) dialResult {
+	result, accepted := make(chan dialResult, 1), make(chan struct{})
+	go func() {
+		defer m.wg.Done()
+		defer bug.Caught()
+		p, err := m.dial(ctx, a, sync.OnceFunc(func() { close(accepted) }))
+		result <- dialResult{p, m.endDial(a.Nonce), err}
+	}()
+	select {
+	case d := <-result:
+		return d
+	case <-accepted:
+	}
+	select {
+	case d := <-result:
+		return d
+	case <-ctx.Done():
+		return dialResult{err: errSlowHandshake}
 	}
 }
 

@@ -148,7 +148,7 @@ func (m *Mesh) mapControl(fd int, from string) {
 }
 
 func (m *Mesh) sendControl(p *Peer) error {
-	ctx, cancel := context.WithTimeout(m.ctx, handshakeTime)
+	ctx, cancel := context.WithTimeout(m.ctx, m.handshakeTime())
 	defer cancel()
 	c, err := m.dialUnix(ctx, p.address)
 	if err != nil {

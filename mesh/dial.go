@@ -5,15 +5,26 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"os"
+	"syscall"
 	"time"
 
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
 
+// connectTime is how long the peer's kernel may take to accept a connection. A fresh attempt then succeeds sooner than
+// one that TCP is backing off.
+const connectTime = 5 * time.Second
+
 // dial makes the first connection to a process, and returns its Peer. It tries shared memory first if the process is on this host.
-func (m *Mesh) dial(ctx context.Context, a *Address) (*Peer, error) {
-	ctx, cancel := context.WithTimeout(ctx, handshakeTime)
+//
+// caller limits only the opening of a socket, after which dial calls accepted. The handshake has a time limit of its
+// own: an interrupted one could leave only one side linked, and a slow peer would have to do its part again.
+func (m *Mesh) dial(caller context.Context, a *Address, accepted func()) (*Peer, error) {
+	connecting, stop := context.WithTimeout(caller, connectTime)
+	defer stop()
+	ctx, cancel := context.WithTimeout(m.ctx, m.handshakeTime())
 	defer cancel()
 	why := fmt.Sprintf("another host (%s)", a.Hostname)
 	var mem *peerSegment
@@ -22,29 +33,30 @@ func (m *Mesh) dial(ctx context.Context, a *Address) (*Peer, error) {
 	switch {
 	case a.Host == m.hostID && a.Unix != "" && m.noShmReason == "":
 		only := m.onlyTCP || a.OnlyTCP
-		p, f, g, err := m.dialSameHost(ctx, a, only)
+		p, f, g, err := m.dialSameHost(connecting, ctx, a, only, accepted)
 		if err == nil && !only {
 			return p, nil
 		}
 		if err == nil {
-			mem, deathIndex, why = f, g, "links are set to tcp"
+			mem, deathIndex, why, connecting = f, g, "links are set to tcp", ctx
 			if m.cfg.Links == "rdma" || a.ForcesRDMA {
 				why = "links are set to rdma"
 			}
 			break
 		}
-		if isPermanent(err) || err == errBusy || ctx.Err() != nil {
+		if isPermanent(err) || isTransient(err) || connecting.Err() != nil {
 			return nil, err
 		}
 		why, notShared = "same host, but no shared memory: "+err.Error(), err
 	case a.BootID == m.id.BootID:
 		why = m.whyNotShared(a)
 	}
-	c, err := m.dialTCP(ctx, a)
+	c, err := m.dialTCP(connecting, a)
 	if err != nil {
 		m.dropMemory(mem, deathIndex)
 		return nil, err
 	}
+	accepted()
 	if mem != nil {
 		return m.runDialler(ctx, c, a, forData, nil, mem, deathIndex, why)
 	}
@@ -53,6 +65,13 @@ func (m *Mesh) dial(ctx context.Context, a *Address) (*Peer, error) {
 		m.log.Warn("mesh: cannot share memory with a rank on this host; using TCP", "peer", a.Name, "error", notShared)
 	}
 	return p, err
+}
+
+// isTransient reports whether a connection has failed only because one side was slow or busy. That is no reason to
+// use TCP within a host, where the ranks must all share memory or all do without.
+func isTransient(err error) bool {
+	busy := err == errBusy || errors.Is(err, syscall.EAGAIN)
+	return busy || errors.Is(err, os.ErrDeadlineExceeded) || peernet.HungUp(err)
 }
 
 // whyNotShared explains why two processes on one kernel cannot share memory.
@@ -68,11 +87,14 @@ func (m *Mesh) whyNotShared(a *Address) string {
 
 // dialSameHost connects over the unix socket, and returns the linked peer. If onlyMemory is set, it sets up no link, and instead returns
 // the peer's segment and the death word that we assigned to that peer.
-func (m *Mesh) dialSameHost(ctx context.Context, a *Address, onlyMemory bool) (*Peer, *peerSegment, uint32, error) {
-	c, err := m.dialUnix(ctx, a)
+func (m *Mesh) dialSameHost(
+	connecting, ctx context.Context, a *Address, onlyMemory bool, accepted func(),
+) (*Peer, *peerSegment, uint32, error) {
+	c, err := m.dialUnix(connecting, a)
 	if err != nil {
 		return nil, nil, noWatcher, err
 	}
+	accepted()
 	if !onlyMemory {
 		p, err := m.runDialler(ctx, c, a, forLink, nil, nil, noWatcher, "same host")
 		return p, nil, noWatcher, err

@@ -46,7 +46,8 @@ const (
 	forQuery    purpose = 11 // no link: a question from a process that wants to join (query.go)
 )
 
-const handshakeTime = peernet.HandshakeTime
+// handshakeTime returns how long a handshake may take. It follows the heartbeat limit.
+func (m *Mesh) handshakeTime() time.Duration { return max(peernet.HandshakeTime, m.cfg.HeartbeatLimit) }
 
 // RefusedError reports a refusal that a retry will not cure, such as for a different world, key or version.
 type RefusedError struct {

@@ -79,7 +79,7 @@ func (l *loop) maintainLifeline(p *Peer, now time.Duration) {
 }
 
 func (m *Mesh) dialLifeline(p *Peer, address *Address) {
-	ctx, cancel := context.WithTimeout(m.ctx, min(m.cfg.HeartbeatLimit, handshakeTime))
+	ctx, cancel := context.WithTimeout(m.ctx, m.cfg.HeartbeatLimit)
 	defer cancel()
 	c, err := m.dialTCP(ctx, address)
 	if err != nil {

@@ -222,6 +222,7 @@ func (m *Mesh) channelConfig() peernet.ChannelConfig {
 		ID: m.cfg.World, Keys: m.cfg.keys(), Name: m.cfg.Name, OnlyTCP: m.onlyTCP,
 		RMA:     rma.Options{NoChecksum: m.cfg.NoChecksum, NoCMA: m.cfg.CMA == "off", Rails: m.rails, Log: m.log},
 		Session: m.nonce, BySession: true, Info: m.addr, Streams: streams, Admit: m.admit,
+		MaxStall: m.cfg.HeartbeatLimit,
 	}
 }
 

@@ -18,7 +18,9 @@ func (m *Mesh) Query(ctx context.Context, addr []byte, n uint32) ([]byte, error)
 		return nil, err
 	}
 	r := guestRequest{
-		channel: peernet.ChannelConfig{ID: m.cfg.World, Keys: m.cfg.keys(), Name: m.cfg.Name},
+		channel: peernet.ChannelConfig{
+			ID: m.cfg.World, Keys: m.cfg.keys(), Name: m.cfg.Name, MaxStall: m.cfg.HeartbeatLimit,
+		},
 		purpose: forQuery,
 		nonce:   a.Nonce,
 		body:    binary.LittleEndian.AppendUint32(nil, n),
@@ -42,7 +44,7 @@ func (m *Mesh) serveQuery(s *peernet.Stream) error {
 	if m.cfg.Query == nil {
 		return errors.New("mesh: this process does not answer queries")
 	}
-	s.Within(handshakeTime)
+	s.Within(m.handshakeTime())
 	var n [4]byte
 	if _, err := io.ReadFull(s.Conn, n[:]); err != nil {
 		return err

@@ -40,7 +40,7 @@ func (m *Mesh) redial(p *Peer, first time.Duration) {
 			began := time.Now()
 			err = m.relink(p, c, limit)
 			if time.Since(began) >= limit {
-				limit = min(2*limit, handshakeTime)
+				limit = min(2*limit, m.handshakeTime())
 			}
 		} else {
 			limit = redialTime

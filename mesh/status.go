@@ -41,9 +41,11 @@ type guestRequest struct {
 }
 
 func (r guestRequest) send(ctx context.Context, network, addr string) (_ []byte, err error) {
-	ctx, cancel := context.WithTimeout(ctx, handshakeTime)
+	ctx, cancel := context.WithTimeout(ctx, r.channel.HandshakeTime())
 	defer cancel()
-	c, err := peernet.Dial(ctx, network, addr)
+	connecting, stop := context.WithTimeout(ctx, connectTime)
+	defer stop()
+	c, err := peernet.Dial(connecting, network, addr)
 	if err != nil {
 		return nil, err
 	}
@@ -89,7 +91,7 @@ func writeAnswer(s *peernet.Stream, b []byte) error {
 	if len(b) > maxAnswer {
 		return fmt.Errorf("mesh: an answer of %d bytes", len(b))
 	}
-	s.Within(handshakeTime)
+	s.Within(peernet.HandshakeTime)
 	_, err := s.Conn.Write(append(binary.LittleEndian.AppendUint32(nil, uint32(len(b))), b...))
 	return err
 }

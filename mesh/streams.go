@@ -60,9 +60,13 @@ func (l *loop) restripe(p *Peer, n int) {
 	})
 }
 
+// parkTime is how long an additional stream waits for the handshake that adds it to a link. It does not follow the
+// heartbeat limit, which may differ between the two sides.
+const parkTime = 5 * time.Second
+
 // replace runs dial on another goroutine, to replace a working connection with a better one. ctx ends if the old connection is lost.
 func (l *loop) replace(p *Peer, dial func(ctx context.Context)) {
-	ctx, cancel := context.WithTimeout(l.m.ctx, handshakeTime-2*redialTime) // finish before the peer discards the first stream that it has parked
+	ctx, cancel := context.WithTimeout(l.m.ctx, parkTime-2*redialTime) // finish before the peer discards the first stream that it has parked
 	p.cancelDial.Store(&cancel)
 	l.m.spawn(func() {
 		defer cancel()
@@ -150,7 +154,7 @@ func closeHandshakes(ts []*handshake) {
 
 var errOneStream = refused("it is set to one stream")
 
-// park keeps an authenticated connection for the forResume that follows, for at most handshakeTime.
+// park keeps an authenticated connection for the forResume that follows, for at most parkTime.
 func (m *Mesh) park(t *handshake) error {
 	id := t.ID
 	m.mu.Lock()
@@ -165,7 +169,7 @@ func (m *Mesh) park(t *handshake) error {
 	}
 	m.spawn(func() {
 		select {
-		case <-time.After(handshakeTime):
+		case <-time.After(parkTime):
 		case <-m.ctx.Done():
 		}
 		left, _ := m.unpark(p, [][32]byte{id})

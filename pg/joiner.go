@@ -151,7 +151,8 @@ func (j *joiner) proveLinks(ctx context.Context, ms []fault.Member) error {
 			echoes[i] = p.Echo()
 		}
 	}
-	end := j.proc.ground.Now() + bootstrap.LinkTime
+	most := max(bootstrap.LinkTime, j.limit)
+	end := j.proc.ground.Now() + most
 	for i, echo := range echoes {
 		for echo != nil && !isClosed(echo) {
 			p := j.proc.peerByNonce(ms[i].Nonce)
@@ -160,7 +161,7 @@ func (j *joiner) proveLinks(ctx context.Context, ms []fault.Member) error {
 			}
 			if j.proc.ground.Now() > end {
 				j.warnOfLink(ms[i].Slot)
-				return fmt.Errorf("rank %d has not answered a large frame in %v", ms[i].Slot, bootstrap.LinkTime)
+				return fmt.Errorf("rank %d has not answered a large frame in %v", ms[i].Slot, most)
 			}
 			j.proc.ground.Await(ctx, askEvery, echo)
 		}
@@ -189,7 +190,7 @@ func (j *joiner) connectMembers(ctx context.Context, ms []fault.Member) error {
 			return nil
 		}
 		for _, m := range ms {
-			most := connectTimeout
+			most := max(connectTimeout, j.limit)
 			if m.Slot > j.proc.rank {
 				most *= 2
 			}
@@ -203,6 +204,7 @@ func (j *joiner) connectMembers(ctx context.Context, ms []fault.Member) error {
 }
 
 // connectTimeout is how long an admitted joiner tries to reach a lower rank, while the members wait for it.
+// A longer heartbeat limit replaces it.
 const connectTimeout = 10 * time.Second
 
 // askOptions fetches the records of the groups that opts lacks. The member that sent the Welcome could describe only the groups that it is

@@ -92,7 +92,7 @@ func (p *process) queryAnyMember(ctx context.Context, addrs [][]byte) (experts.A
 }
 
 func (p *process) queryExperts(ctx context.Context, addr []byte, flags uint32) (experts.Answer, error) {
-	ctx, cancel := context.WithTimeout(ctx, bootstrap.LinkTime)
+	ctx, cancel := context.WithTimeout(ctx, max(bootstrap.LinkTime, p.cfg.HeartbeatLimit))
 	defer cancel()
 	b, err := p.mesh.Query(ctx, addr, uint32(p.rank)|flags)
 	if err != nil {

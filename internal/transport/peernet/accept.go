@@ -26,6 +26,8 @@ const (
 type pendingHandshakes struct {
 	mu    sync.Mutex
 	conns []*incoming // oldest first
+
+	maxStall time.Duration // lengthens greetedGrace; only the goroutine that adds connections uses it
 }
 
 // incoming is an accepted connection whose handshake is in progress.
@@ -54,7 +56,7 @@ func (u *pendingHandshakes) tryAdd(c net.Conn) *incoming {
 	defer u.mu.Unlock()
 	if len(u.conns) >= maxUnproved {
 		i := slices.IndexFunc(u.conns, func(in *incoming) bool { return !in.greeted.Load() && time.Since(in.since) > silentGrace })
-		if i < 0 && time.Since(u.conns[0].since) < greetedGrace {
+		if i < 0 && time.Since(u.conns[0].since) < max(greetedGrace, u.maxStall) {
 			return nil
 		}
 		i = max(i, 0)
@@ -105,6 +107,7 @@ func (e *Endpoint) accept(l net.Listener) {
 			continue
 		}
 		fork.Accepted(c)
+		pending.maxStall = e.maxStall()
 		in := pending.add(ctx, c)
 		if in == nil {
 			_ = c.Close()
@@ -129,12 +132,22 @@ func (e *Endpoint) accept(l net.Listener) {
 	}
 }
 
+// maxStall returns the longest MaxStall of all channels. It holds for a connection that has not named its channel yet.
+func (e *Endpoint) maxStall() (longest time.Duration) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	for _, c := range e.channels {
+		longest = max(longest, c.cfg.MaxStall)
+	}
+	return longest
+}
+
 // greet identifies the protocol and the channel of a new connection, and authenticates it. The returned function passes the connection to
 // its handler.
 func (e *Endpoint) greet(in *incoming) (serve func(), err error) {
 	c := in.Conn
 	var used protection
-	_ = c.SetDeadline(time.Now().Add(helloTimeout))
+	_ = c.SetDeadline(time.Now().Add(max(helloTimeout, e.maxStall())))
 	if tcp, ok := c.(*net.TCPConn); ok {
 		proto, err := sniff(tcp)
 		e.mu.Lock()

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net"
 	"sync"
+	"time"
 
 	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/transport/region"
@@ -37,6 +38,9 @@ type ChannelConfig struct {
 	// Streams has a handler for each kind of stream that peers may open. A handler owns the connection, and may block. Close
 	// closes the connections of handlers that still run.
 	Streams map[Kind]func(*Stream)
+	// MaxStall is how long a healthy process may be kept from running. It lengthens the time limits of a handshake, so
+	// that an overloaded host does not abandon handshakes, only to begin them again.
+	MaxStall time.Duration
 	// Admit may refuse a stream of one of those kinds before it is authenticated. session is the session that the dialler claims.
 	Admit func(kind Kind, session [16]byte) error
 }

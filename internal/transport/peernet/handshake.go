@@ -21,11 +21,14 @@ import (
 //	proof  D->A   HMAC-SHA256(key, "dialler" + both hellos + claim), claim: own Address and ChannelConfig.Info
 //	proof  A->D   the same for "acceptor"
 
-// HandshakeTime is how long a handshake may take, from the first byte to the last.
+// HandshakeTime is how long a handshake may take, from the first byte to the last, unless MaxStall is longer.
 const HandshakeTime = 5 * time.Second
 
-// helloTimeout is how long an accepted connection may take to send its first message.
+// helloTimeout is how long an accepted connection may take to send its first message, unless MaxStall is longer.
 const helloTimeout = 2 * time.Second
+
+// HandshakeTime returns how long a handshake of this channel may take.
+func (cfg *ChannelConfig) HandshakeTime() time.Duration { return max(HandshakeTime, cfg.MaxStall) }
 
 // hello is each side's first message in the handshake.
 type hello struct {
@@ -190,7 +193,7 @@ func (cfg *ChannelConfig) open(ctx context.Context, o opening, conn net.Conn, ke
 	}
 	s := newStream(o.life, conn)
 	s.Kind = o.kind
-	limit := HandshakeTime
+	limit := cfg.HandshakeTime()
 	if d, ok := ctx.Deadline(); ok {
 		limit = min(limit, time.Until(d))
 	}
@@ -248,6 +251,7 @@ func (s *Stream) accept(e *Endpoint, used protection, greeted func()) (*Channel,
 		return nil, s.Refuse(err)
 	}
 	greeted()
+	s.Within(c.cfg.HandshakeTime())
 	s.ctx, s.Kind, s.ID, h.own = c.tasks.ctx, h.other.kind, h.other.challenge, &c.credentials
 	h.keys = c.cfg.keyring()
 	if err := c.admit(s, h.other.session, used); err != nil {

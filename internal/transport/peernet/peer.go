@@ -91,7 +91,7 @@ func (c *Channel) connect(ctx context.Context, hostport, host string) (*Stream, 
 		case err == nil:
 			return s, nil
 		case ctx.Err() != nil, errors.Is(err, os.ErrDeadlineExceeded), errors.Is(err, context.DeadlineExceeded):
-		case err != errHungUp && !hungUp(err):
+		case !HungUp(err):
 			return nil, err
 		case hangUps == 2:
 			return nil, refusal(Foreign, "it is not a serry process: it closes the connection instead of answering")

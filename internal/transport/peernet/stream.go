@@ -198,6 +198,9 @@ func (s *Stream) receiveBody(typ uint8, head []byte, err error) ([]byte, error) 
 	return body, nil
 }
 
+// HungUp reports whether a handshake has failed because the other side closed the connection without a refusal.
+func HungUp(err error) bool { return err == errHungUp || hungUp(err) }
+
 func hungUp(err error) bool {
 	return errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
 }

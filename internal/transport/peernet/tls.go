@@ -37,7 +37,7 @@ func (cfg *ChannelConfig) givenTLS() *tls.Config {
 
 // acceptTLS runs the server's side of the TLS handshake, for the channel that the client has named.
 func (e *Endpoint) acceptTLS(c net.Conn) (_ net.Conn, used protection, _ error) {
-	_ = c.SetDeadline(time.Now().Add(HandshakeTime))
+	_ = c.SetDeadline(time.Now().Add(max(HandshakeTime, e.maxStall())))
 	var refused error // why the handshake is bound to fail
 	t := tls.Server(c, &tls.Config{GetConfigForClient: func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		named := e.findNamed(hello.SupportedProtos)
@@ -112,7 +112,7 @@ func (cfg *ChannelConfig) dialTLS(ctx context.Context, c net.Conn, key []byte, s
 	if err != nil {
 		return nil, err
 	}
-	_ = c.SetDeadline(time.Now().Add(HandshakeTime))
+	_ = c.SetDeadline(time.Now().Add(cfg.HandshakeTime()))
 	t := tls.Client(c, own)
 	if err := t.HandshakeContext(ctx); err != nil {
 		if receivedAlert(err, alertNotHere) {

@@ -221,8 +221,7 @@ func (f *Founder) meet(ctx context.Context, addrs [][]byte) ([]fault.Member, err
 }
 
 // These limit how long a founder waits for another rank's address, and how long it dials it, before it checks whether that rank has a new
-// address. A dial must last longer than the handshake, for which mesh allows 5 s. An interrupted handshake leaves only one side linked, and
-// that side would treat it as a loss.
+// address. A handshake that has begun goes on meanwhile.
 const (
 	awaitTimeout = time.Second
 	dialTimeout  = 6 * time.Second
