@@ -9,6 +9,54 @@
 //   - A restart of the master loses nothing.
 //
 // docs/reference/store.md is the manual.
+//
+// # Buffers
+//
+// Bytes move straight between the caller's buffers and the pool. GPU memory goes through pinned host memory in chunks
+// of 1 MiB, and is checksummed there. If it is registered, one kernel moves all pieces of a chunk that are aligned to
+// 16 bytes and have at most 256 KiB. Other pieces take one copy call each.
+//
+// # Reads and writes
+//
+//   - A call waits for the master, for space or for an owner until the deadline of its context. Without a deadline,
+//     it waits for Config.Timeout (30 s), and that time starts again whenever the call makes progress. So a large get
+//     or a Drain may take much longer.
+//   - List and RemoveMatching scan all keys. While other clients look up or put, a scan takes only a third of the
+//     master's time.
+//   - A lease keeps an object in place during a read, and the reader checks afterwards that the lease has held.
+//   - The owner verifies a read of a range. The first such read makes it read the whole stripe. It keeps up to 32 MiB
+//     of checksums for these reads, outside the memory that it contributes.
+//   - The replicas of a put are written in parallel. The space of a writer that was given up is reused only after the
+//     owner has changed the access key of that memory.
+//   - A client that cannot reach an owner puts its objects elsewhere, until a probe that it repeats every second gets
+//     an answer.
+//   - A transfer is not repeated while its owner keeps sending bytes, unless one chunk of a few MiB takes 10 minutes.
+//   - An overloaded link can look like a failed owner. So if the master still hears from the owner, a put waits up to
+//     5 s for its next byte. So does a read that has no other replica.
+//   - An owner serves 32 reads from its disks at once. If slow readers take all of those, a further read tries
+//     another replica after 4 s, or waits if there is none.
+//   - An owner commits its pages only 256 MiB ahead of their use. Calls that come back to back find the master
+//     polling; after a pause it must be woken first.
+//
+// # Concurrent puts of one key
+//
+// A put that finds another client writing its key waits for at most 2 s, a quarter of its remaining time, or
+// PutOptions.SpaceWait, whichever is least. It ignores a put that began more than 2 s ago. A client that has
+// uncommitted puts never waits, so two clients cannot wait for each other. A batch first commits its other keys. An
+// upsert never waits.
+//
+// # Errors
+//
+//   - [ErrTooLarge]: The object and its replicas would not fit even if the pool were empty. That includes a pool
+//     whose owners are all drained, or that has none. It is returned at once.
+//   - [ErrNoSpace], [ErrQuota]: Nothing could be evicted until the deadline, or until PutOptions.SpaceWait.
+//   - [ErrCorrupt]: No replica matches its checksum. The owners check their copies and drop the damaged ones.
+//   - [ErrTransfer]: No owner of a stripe could be reached. The text has the last reason.
+//   - [ErrUnavailable]: There was no master until the deadline, or its state is an older copy.
+//   - [ErrPinsLost]: Close could neither move nor save some hard pins in the client's memory. The text says how many,
+//     and why. They are lost unless another owner has a copy, which a client cannot know without a master. A client
+//     with its own master and no disk does not report them.
+//   - [ErrVersion]: The master speaks another version of the protocol, lacks what the call needs, or is not serry's.
 package store
 
 import (

@@ -15,6 +15,35 @@
 //   - A key of a restarted peer or of memory that was unregistered gives an error, never another owner's bytes.
 //
 // docs/reference/transfer.md is the manual.
+//
+// # Errors
+//
+//   - [ErrKey], [ErrRange], [ErrAccess]: The key is stale or wrong; a range is not inside one region; the region is
+//     read-only. The text names the request. No byte of that request has moved, unless the key was revoked meanwhile.
+//   - [ErrPeerLost]: Nothing listens at the address, the name is not published, or the process has ended.
+//   - [ErrUnreachable]: There is no route to the peer, or the metadata service does not answer.
+//   - [ErrTimeout]: The peer is stopped, or the network drops its packets. The text has the last error of each path.
+//
+// # Failed writes
+//
+// A target stops a write when the initiator has closed the connection. A partition hides that, so a write over a
+// network also expires at the target: at the batch's timeout, or after 3 s without progress. An expired write that
+// has not failed is sent again.
+//
+// # Within a host
+//
+//   - A peer drops its mapping of memory from [Alloc] when the region is unregistered, the memory is freed, or its
+//     owner dies.
+//   - Where the kernel refuses reads of other processes, as between containers, reads still use that mapping, and
+//     writes take two copies. They pass through a ring of 1 MiB for each direction of a connection.
+//   - GPU memory passes through two shareable buffers of 8 MiB on the GPU that has the bytes. A pair that cannot map
+//     its buffers takes another route, and tries again after 30 s.
+//   - A process writes only its own GPU memory, and maps only memory that outlives its owner. So a dead peer causes
+//     no CUDA error.
+//
+// # Names
+//
+// Connect looks a cached name up again once a second, so it follows a successor.
 package transfer
 
 import (

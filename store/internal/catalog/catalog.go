@@ -43,6 +43,34 @@
 //     there. So a small owner does not limit a pool with replicas: it holds the newest ones.
 //   - If the free space is too fragmented for a put, old objects are evicted together with their neighbours in
 //     memory. A put then evicts up to about twice its size.
+//
+//   - After a restart of the master, a reported object counts as last used when it was put.
+//   - Disks of all sizes keep their objects for about equally long.
+//
+// # Stripes and replicas
+//
+//   - Each owner and each disk gets a share of the new bytes in proportion to its size, so one that has just joined
+//     does not get them all.
+//   - An object of up to 64 MiB is cut into stripes only if the free space is fragmented.
+//   - A missing replica of an ordinary object is restored only to a segment that is below its high watermark, and
+//     that has evicted nothing for 5 s.
+//   - A segment that returns loses the copies that were removed or replaced meanwhile, that other replicas have made
+//     surplus, or of which the master has no record.
+//
+// # Extra replicas
+//
+// An object is crowded while it has more than 4 running reads or leases for each replica. Every eighth get that finds
+// it crowded earns it one more, up to 8 replicas or one on each owner.
+//
+//   - New extras are made while all of them fit into 1/32 of the pool's memory, and only in free space. They count
+//     against no quota and no watermark, so they evict nothing.
+//   - They go with their object, or when a put, a repair or a drain needs their room. If the budget is full, those of
+//     idle objects give way to crowded ones.
+//   - To drop an extra, the master stops handing it out, and reuses its memory when the leases that name it have
+//     ended.
+//   - An extra takes the place of a lost replica, and is an ordinary one from then on. A lost extra is not restored.
+//   - A master that restarts counts each object's replicas again. Those beyond the number that was asked for are
+//     extras.
 package catalog
 
 import (

@@ -50,4 +50,12 @@
 // absent. A deletion overwrites the slots with zeros, and their pages are reused only after that is synced. No entry says that a piece is
 // deleted, so no damage can undo a deletion. Open erases every slot that it does not accept, so a sector that becomes readable again
 // brings nothing back.
+//
+// # Damage and lack of space
+//
+//   - If a sector of the data is damaged, the read fails its checksum, and another copy is used if there is one.
+//   - If a sector of the index is damaged, only the pieces whose records were in it are lost.
+//   - A damaged identity is repaired from the other copy. If both are damaged, the disk starts empty.
+//   - On a full file system, new pieces are refused. Removals still work, and their space is reused.
+//   - Keys never become file names.
 package disk

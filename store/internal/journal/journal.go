@@ -1,5 +1,8 @@
 // Package journal keeps the durable records of a master: in a directory, or in etcd, where it also elects the leader. Package ledger
 // defines what they mean.
+//
+// In etcd, the master compacts the history whenever it has added 128 KiB to it, or an eighth of all that etcd holds
+// if that is more. Each compaction goes up to the revision of the one before.
 package journal
 
 import "context"

@@ -27,6 +27,13 @@
 //
 // The logs of keys take up to 9 bytes for each key of an owner with a disk, and the record of a stop 4 bytes for
 // each copy, and again for each disk of the owner of its memory.
+//
+// # Contents and revisions
+//
+// The state has the pool's ID, its segments, the quotas, the removals that a segment has missed, and hashes of the
+// keys that an absent segment may hold. A master knows that its state is an older copy when an owner names a revision
+// or a version that the copy never had. It knows that a disk is an older copy when it has a later revision of that
+// disk.
 package ledger
 
 import (
