@@ -30,6 +30,28 @@
 //   - On a GPU, a pack is a contiguous copy of the rows that go to one rank.
 //   - A version is the epoch of one group.
 //   - A group's slot, in the exported names, is a rank's staging buffer.
+//
+// # The calls of a step
+//
+// [Step] makes these calls in this order:
+//
+//   - StartDispatchBatch copies the tokens, so the batch is the caller's again. It waits for no peer.
+//   - Recv waits for the peers, and gathers the rows for this rank's experts. XTensor, Blocks and Counts describe
+//     them.
+//   - YTensor returns memory for the results, which peers read in place. Results in any other memory but the received
+//     rows are copied once.
+//   - StartCombineTensor publishes the results. It waits for no peer.
+//   - Result waits for the peers, and sums the results for this rank's tokens. Only Result writes the Output.
+//   - Release gives the step's memory back.
+//
+// After the start of a half, a goroutine moves the rows, relays them, adds the host sums, and repeats that work after
+// a loss. Blocking steps do not wake the goroutine. So the first overlapped dispatch or combine after many of them
+// may start up to 20 ms late.
+//
+// # Buffers from Open
+//
+// [Open] is deprecated. It needs a group with sized slots, may report a loss from any call, and has no policy
+// Continue. It compares no positions and uses no relays, and a panic fails its step at once.
 package ep
 
 import (

@@ -18,6 +18,42 @@
 //			_, err = ep.Step(ctx, buf, x, experts, weights, compute, out) // compute uses m.Expert(layer, block.Expert)
 //		}
 //	}
+//
+// # Loads
+//
+//   - Missing experts are loaded before anything is copied, and serve without waiting for the other copies. All ranks
+//     that have a spare slot share the loads evenly.
+//   - All ranks keep the CRC32C that each expert had when it was loaded, also after its holders have died, and pass
+//     those on to joiners. Every load and every copy is checked against it.
+//   - A load that takes longer than the group's timeout counts as a failure, and doubles the limit for that rank's
+//     later loads. The rank loads nothing more until that call has returned, and Close waits for it.
+//
+// # Copies
+//
+// With Config.Arrays, a rank that is full gives up replicas whose experts keep two others, on two hosts if they had
+// two. If that frees no slot while an expert lacks a replica, each full rank drops one replica of an expert that has
+// more, which is then restored elsewhere. A missing expert may take the slot of any other expert's second replica.
+//
+// On a GPU, experts are copied through the transfer engine, straight into their slots, while the ranks serve. Each
+// copy is read back through pinned memory for its checksum.
+//
+// Placements, hosts and shares are computed in the background, and a later Sync switches all ranks to them. A change
+// of the ranks takes effect in the same call, with a plain placement that prefers no host and avoids no slow rank.
+//
+// # Slow ranks
+//
+// The ranks compare their experts' time for a row in windows of one second, or from one Sync to the next if that is
+// longer. RebalanceEvery plays no part. That time begins when the previous call of any step returns, usually the one
+// that received the rows, and ends when a combine starts. Waits in serry's collectives do not count, so work that
+// overlaps a dispatch or a combine does not count either.
+//
+//   - A rank is slow if, in three windows in a row, it takes 1.5 times as long for a row, and keeps the others
+//     waiting for a tenth of the time. It keeps a few rows, and still counts as a replica.
+//   - If it stays slow for 20 windows, its experts get further replicas on healthy ranks, if those have the slots.
+//   - If it is faster in three windows in a row, it gets rows back. That takes several rounds if much of its time
+//     does not depend on the rows.
+//   - A rank reroutes rows only within its own part of MaxRows. If rerouted rows still exceed a limit, the step is
+//     repeated as after a loss, and 100 steps go without rerouting.
 package elastic
 
 import (

@@ -45,4 +45,17 @@
 // gather the lane's tokens. If dispatches go on for 10 s without a reset, the host logs why, and makes the next gate trap.
 //
 // The folder model has the protocol for spin. The orderings are described beside the kernels.
+//
+// # Tests
+//
+//   - The protocol, with joins and changes of mask: spin searches model/lane.pml exhaustively, and finds each of its
+//     mutations. serry sim runs the real membership code under GPUs that are ahead of their hosts.
+//   - Races between the threads of a kernel: a test tracks every byte of a step with an H100's grids. It also counts
+//     the fences.
+//   - The fences: the litmus tests and arguments in internal/compute/gpu/kernels/litmus, and a check of the PTX. The
+//     simulated driver is no evidence for them.
+//   - The bits, and kills, stops and evictions: real processes run the shipped PTX on the simulated driver, with
+//     several replays queued. After a replay they load a kernel with the GIL held.
+//   - vLLM and SGLang: their own dispatcher classes run there, in full graphs with two batches. The whole engines
+//     have not run.
 package lanes

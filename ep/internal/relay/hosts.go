@@ -3,6 +3,12 @@
 // A source may send a token to a host once, instead of once to each rank there that needs it. The rank that receives it is the source's
 // relay on that host, and the host's other ranks read the token from the relay's memory. On the way back, the relay can add up the host's
 // results for the token, so that only one row returns.
+//
+//   - The sources take a host's ranks in turn, so all ranks and their network cards have the same duty.
+//   - Each source decides for each step, from the measured costs. A relay adds a hop, so small steps go directly:
+//     over TCP, those in which it would save less than 1 ms. The bits are the same either way.
+//   - A dispatch or combine that a relay's death interrupts is repeated with other relays.
+//   - A host has no relays in the first step after a rank has joined it.
 package relay
 
 import (

@@ -5,6 +5,11 @@
 // sender within those buffers. A slow or stopped receiver therefore blocks the sender, as a full socket does, and causes no error.
 //
 // The package has no goroutine and no clock. Its user polls the Hub, or sleeps on its descriptor.
+//
+// A link's frames carry small operations, messages, ep's parts, requests for remote keys, the completion round and
+// the membership protocol. A link starts on TCP, and moves to one rail once it has carried data. It then has one
+// queue pair and 512 KiB of pinned buffers at each end. If that rail fails, the link goes on over TCP. It then tries
+// the other rails, and a cut one again every 5 s at most.
 package rdmapipe
 
 import (

@@ -42,6 +42,38 @@
 //     process therefore does not complete. If the driver cannot flush, no adapter writes to that GPU. The flush
 //     covers all GPUs, because peers read serry's pool. A GPU that orders writes only for itself therefore needs it
 //     for reads, and for writes into the pool.
+//
+// # Memory on RDMA
+//
+//   - A region of the transfer engine is pinned on each near port, in pieces of up to 1 GiB.
+//   - A region of host memory that one port cannot hold is divided among the near ports, or else among all, in
+//     stripes of 8 MiB or more. Each stripe is pinned once, and peers go to its port. As local memory it is staged.
+//   - serry's own memory (World.Alloc, ep's rows, the scratch memory of schedules) is pinned at its first use, and
+//     kept until its pages are returned or a rank is lost. Reads land in it directly. The padding of ep's rows is
+//     neither pinned nor committed.
+//   - Of any other input of a collective, each message is pinned when a peer reads it, on the one port that the peer
+//     takes for it, until the operation ends. An all_reduce thus pins less than twice its size, however many ports
+//     there are.
+//   - Any other output of a collective, and unregistered local memory of a transfer, is not pinned. It is copied
+//     through staging buffers of 1 MiB, up to 8 for each connection. A buffer is freed after 10 to 20 s without use.
+//   - Local GPU memory that is not registered is staged on its GPU, in up to 8 buffers of 2 MiB for each connection.
+//     On a port that is not among the nearest to that GPU, all local memory is staged through host memory.
+//   - Beyond SERRY_RDMA_GDR_LEVEL, a target stages GPU memory in up to 4 buffers of 1 MiB for each connection, which
+//     needs its process and a round trip for each slice.
+//
+// # The life of an RDMA connection
+//
+// Reads and writes connect on first use, and a connection is closed after 2 to 4 minutes without work. Its TCP socket
+// sets it up and confirms the end of writes. For a transfer engine it also grants access to regions. A rail that has
+// failed is tested with a small read twice a second while there is work, and used again when that succeeds.
+//
+// # EFA
+//
+//   - Each world and each engine has one endpoint on a device, for all peers. Its address vector keeps every peer
+//     that it has had.
+//   - If a cancelled write stands still for 0.1 s, the target deregisters the pieces that it had granted to that
+//     connection. Other peers ask for them again.
+//   - A connection fails after 5 s without a completion.
 package rma
 
 import (

@@ -10,6 +10,12 @@
 //
 // Between hosts, relays receive a token once for each host. The kernel that unpacks reads their pools directly; a
 // rank that cannot map them copies all that they hold. A relay copies its host's results before it adds them.
+//
+// # Waits of the host
+//
+// On the simulated driver, the host waits for the GPU 4 times in a low-latency step, eager or replayed, 8 times in
+// DeepEP's normal step, and 3 times in a small all_reduce. test_gpu_graphs.py, test_gpu_ep.py and pg/gpucalls_test.go
+// assert these counts.
 package executor
 
 import (

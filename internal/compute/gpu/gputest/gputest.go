@@ -21,6 +21,16 @@
 // Package gpu reads a GPU's features once, so a test that changes them uses Fresh or a new process.
 //
 // Tests in C and Python get the library's path from build.sh, and call the functions of driver/controls.cpp.
+//
+// The driver is never shipped. Its loads and frees wait for all streams. To run a program on it, set
+// SERRY_CUDA_DRIVER to the path that build.sh prints.
+//
+// The tests of torch use its real CUDA build, with its allocator, streams and graphs. A stand-in takes the place of
+// the CUDA runtime, and torch's CPU kernels that of its CUDA kernels (bindings/python/tests/gpu_bed). make test-long
+// adds kills, mutations, and the graph classes of vLLM and SGLang.
+//
+// On hardware, make test-gpu reports the findings of serry doctor --ep-kernels, the tests on the real driver, and
+// times. Those include a step replayed from a graph, with breaks and in kernels.
 package gputest
 
 import (
