@@ -1,8 +1,3 @@
-// Package proxy is an OpenAI-compatible HTTP server that routes requests over prefill and decode engines, or over plain ones,
-// and continues their streams when an engine fails or is drained.
-//
-// This package does the I/O, and pure packages decide: policy where a request goes, liveness what state an instance is in, failover
-// what a request does after a failure, resume what the next instance and the client are sent, and recovery how a vLLM group goes on.
 package proxy
 
 import (

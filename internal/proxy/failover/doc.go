@@ -20,7 +20,10 @@
 // retries.go. Afterwards the stream is continued. It tries each instance, and then all again in rounds, until it has had no new token for
 // Limits.Stall. Neither limit is used up while an instance that could serve the request is paused.
 //
-// An instance that has refused a stream is not asked again, unless it only lacked room: see room.go.
+// The pauses between the rounds grow from 50 ms to 2 s. The time of Limits.Stall also starts again when an instance has died under the
+// stream, and after each of its first Limits.Retries other failures, except for status 429 or 503.
+//
+// An instance that has refused a stream is not asked again until it restarts, unless it only lacked room: see room.go.
 //
 // Only four things take a request from an instance that has not failed it: the end of the instance's run, [Attempt.Patience],
 // [Attempt.Unreachable], and a move.
@@ -31,8 +34,14 @@
 // has passed. If no instance of a role is ready, each one that returns wakes only its share of the requests. The others go on when
 // more have returned, or [ReturnTime] after the first.
 //
-// An instance that declines a request counts as full for a few seconds, for all requests. A request may try every instance
+// An instance that declines a request counts as full for 3 s or until it finishes one, for all requests. A request may try every instance
 // that does not. So a full fleet gets about one attempt for each instance in that time, and a few for each request.
+//
+// An attempt without heartbeats waits while its instance makes steps, gives tokens to other requests, or fills its KV cache. Two rules keep
+// that from hiding a failure:
+//
+//   - Without the plugin, the stream goes elsewhere if a request that came at least Limits.Stall later gets tokens first.
+//   - In a pair, the stream waits for its decoder only while that has a queue and generates tokens. Otherwise its KV blocks may be lost.
 //
 // # Blame
 //
@@ -62,6 +71,10 @@
 // Every attempt that breaks, stalls or reports an internal error counts as a crash. The router's own error is [Ambiguous]:
 // the client gets it if it can still retry, and otherwise it limits the attempts without calling the request a crasher.
 //
+// A router may choose a lost host again, so the next eight attempts are given up if they do not begin within a few seconds. Without
+// heartbeats, a stream waits longer than Limits.Stall only for its first token, and only while other requests of this proxy get tokens. A
+// stream that is cut after 2.5 s of silence is then treated like a 504.
+//
 // # Moves
 //
 // A stream leaves a drained instance in two attempts on the same target:
@@ -76,4 +89,6 @@
 //
 // The warm-up has just freed a place in the target's batch, so the switch normally begins at once. If it has not within [SwitchTime],
 // the stream stays. A long replay or a missing prefix cache needs more time, which the switch gets if it is known not to be queued.
+// It may then take twice as long as the warm-up. If a warm-up fails or stalls, the stream tries the other targets, and then all again
+// within 2 s.
 package failover

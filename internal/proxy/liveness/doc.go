@@ -41,6 +41,11 @@
 // Rules 2 and 3 do not apply to an instance that has said that it is paused or draining. Rule 4 then applies only if its checks
 // get no reply at all.
 //
+// # Hangs without the plugin
+//
+// vLLM gets a probe when a stream has stalled, or when it has requests and the token counts in its /metrics stand still. It is Hung if the
+// probe takes longer than Limits.Check, and no request has got a token for Limits.Stall. So a long queue alone takes no instance out.
+//
 // # Verdicts
 //
 // An error does not show whose fault it is: a failed grammar and a dying engine both give status 500. An [Incident] therefore stays

@@ -10,6 +10,16 @@
 // A model's error is the moving average of |predicted − observed| / max(predicted, observed); 0.5 means wrong by a
 // factor of 2. While the mean error of a phase's instances is above --max-model-error (0.5), that phase goes by
 // least load and rejects nothing.
+//
+// # Load
+//
+// With each health check, the proxy reads the number of running and waiting requests from vLLM's /metrics or SGLang's /v1/loads. What
+// exceeds its own requests is the load of other proxies and clients. Those requests are assumed to have the average size of its own.
+//
+// Among plain ranks in lockstep, a rank counts as having one request less for each expected answer's length of tokens that it has cached.
+// For example, with answers of 200 tokens, a prefix of 1,000 tokens offsets five requests. The policy least-load ignores the caches.
+//
+// The budget for replication allows a burst of 5 s.
 package policy
 
 import (

@@ -1,4 +1,3 @@
-// Package prefix records which prompt prefixes an engine has in its KV cache. It has no clock, lock or I/O.
 package prefix
 
 import "github.com/cespare/xxhash/v2"

@@ -1,6 +1,18 @@
 // Package recovery decides which instructions to send to the ranks of a vLLM group that vLLM's fault tolerance has paused. A round is one
 // instruction, as carried out by all the ranks.
 //
+// The instruction depends on the ranks of the paused group:
+//
+//   - Some have not noticed the fault after 1 s: pause, to those.
+//   - All wait for an instruction: retry.
+//   - One could not read its mask from its GPU after its fault, while another could: scale_down at once.
+//   - One has failed two retries with an error of its own: scale_down. One retry is enough if it has no mask, or if half of
+//     Controller.Timeout has passed.
+//   - After each of three retries, the group has faulted again within a minute, and each time the same rank was masked by the others or
+//     paused first: scale_down.
+//   - The others are dead, because they refuse connections or their servers say so: scale_down at once.
+//   - The others do not answer, or do not pause: scale_down after three quarters of Controller.Timeout.
+//
 // Any number of proxies may control one group, and they share no state. A rank's server carries out one instruction at a time, and shows
 // its id. So a proxy proposes an instruction only to the lowest waiting rank, and every proxy forwards the instruction that this rank has
 // accepted to the other ranks. If proxies disagree on the lowest rank, vLLM fails both rounds before it changes anything, because their ids

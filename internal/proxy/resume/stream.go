@@ -1,8 +1,21 @@
 // Package resume continues a stream on another instance. It records the tokens behind the events that a client is sent, builds the request
 // that continues from them, and rewrites that request's events so that the client sees one stream.
 //
-// Replayed does so with the plugin serry-vllm or serry-sglang, for any stream. Prompted needs vLLM but no plugin, and handles little more
-// than plain text.
+// Replayed does so with the plugin of serry-streams, for any stream. Prompted needs vLLM but no plugin, and handles little more than
+// plain text.
+//
+// For Prompted, the proxy adds return_token_ids to streamed requests, and removes the ids from the events. The next instance gets the ids
+// as its prompt. A chat passes them in kv_transfer_params, which vLLM 0.32 accepts without a connector, and the proxy checks the prompt
+// that the instance reports. It also compares a chat's text before and after the failure with /detokenize.
+//
+// Besides the requests that it does not support, Prompted cannot continue a stream in these cases:
+//
+//   - A tool call begins right at the failure, other than with the marker of Hermes, Qwen, GLM, DeepSeek-V3 or Kimi. The tool parser's
+//     state is lost.
+//   - The text differs from /detokenize, as it does after a special token. The text at the seam is then unknown.
+//   - Reasoning ends exactly at the failure, or the new instance's parser takes reasoning for content. The rest could land in the wrong
+//     field.
+//   - One event had several tokens, the last of which is part of a character, and the client sees tokens. The token cannot be taken back.
 //
 // The package is pure: the caller does all I/O.
 package resume

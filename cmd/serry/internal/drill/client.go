@@ -1,4 +1,3 @@
-// Package drill checks from outside whether a running proxy protects its streams.
 package drill
 
 import (
