@@ -19,12 +19,12 @@ def run(*arguments):
 
 
 def test_each_policy_names_a_test_that_exists():
-    page = ROOT / "docs/reference/failures.md"
-    rows = [line for line in page.read_text().splitlines() if line.startswith("| ") and not line.endswith("| test |")]
+    page = (ROOT / "docs/reference/failures.md").read_text()
+    rows = re.findall(r"(?m)^\| .*$(?!\n\|---)", page)  # without the tables' headers
     assert len(rows) > 20
     for row in rows:
-        tests = re.findall(r"\[(\w+)\]\((.*?)\)", row.split("|")[-2])
-        assert tests and all(re.search(rf"(def|func|void) {name}\(", (page.parent / path).read_text()) for name, path in tests), row
+        tests = [test.split(":") for comment in re.findall(r"<!-- (.*?) -->", row) for test in comment.split()]
+        assert tests and all(re.search(rf"(def|func|void) {name}\(", (ROOT / path).read_text()) for path, name in tests), row
 
 
 def test_the_reference_is_current():
