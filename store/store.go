@@ -23,6 +23,7 @@
 //     or a Drain may take much longer.
 //   - List and RemoveMatching scan all keys. While other clients look up or put, a scan takes only a third of the
 //     master's time.
+//   - A read prefers a replica in its own process, then one on its host, then one on another host, and last a disk.
 //   - A lease keeps an object in place during a read, and the reader checks afterwards that the lease has held.
 //   - The owner verifies a read of a range. The first such read makes it read the whole stripe. It keeps up to 32 MiB
 //     of checksums for these reads, outside the memory that it contributes.

@@ -44,6 +44,12 @@
 // # Names
 //
 // Connect looks a cached name up again once a second, so it follows a successor.
+//
+// # Paths
+//
+// Over TCP, each path has from 2 to 16 connections, which are opened on demand. A path that makes no progress for 0.4
+// s while another works is abandoned without an error, and tried again later. A connection holds only a few
+// milliseconds of data, so a small batch does not wait behind a large one.
 package transfer
 
 import (

@@ -39,12 +39,15 @@
 //   - If evicted keys are often put again, the pool is too small for its load. An object then stays longer for each
 //     of its earlier uses, up to seven. The master remembers the uses of up to 3 million evicted keys, until it
 //     restarts.
+//
 //   - If only one segment lacks room for a put, objects that have a replica in other memory lose just the one
 //     there. So a small owner does not limit a pool with replicas: it holds the newest ones.
+//
 //   - If the free space is too fragmented for a put, old objects are evicted together with their neighbours in
 //     memory. A put then evicts up to about twice its size.
 //
 //   - After a restart of the master, a reported object counts as last used when it was put.
+//
 //   - Disks of all sizes keep their objects for about equally long.
 //
 // # Stripes and replicas

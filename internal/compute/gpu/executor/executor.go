@@ -16,6 +16,18 @@
 // On the simulated driver, the host waits for the GPU 4 times in a low-latency step, eager or replayed, 8 times in
 // DeepEP's normal step, and 3 times in a small all_reduce. test_gpu_graphs.py, test_gpu_ep.py and pg/gpucalls_test.go
 // assert these counts.
+//
+// # Memory from the pool
+//
+//   - A collective takes scratch space of about twice the buffer, for at most 512 MiB of the buffer at a time (256
+//     MiB with 8 ranks). The input is also copied whole if it is premultiplied, or if it is overwritten in an
+//     all_to_all or in a reduction of a Continue group.
+//   - A message takes its size, until it is received.
+//   - A step of ep takes what peers read: the tokens, and then the results.
+//   - In Go and C, a step also takes room for copies of the peers' tokens and results, and the sums. It takes the
+//     received rows and YTensor too, with their padding, unless the caller gives the memory or an allocator.
+//   - In Python, received rows and sums come from torch's allocator. So does the room for copies if the pool has none
+//     to spare, except between hosts and in a low-latency dispatch.
 package executor
 
 import (
