@@ -227,6 +227,7 @@ func (w *World) open(ctx context.Context, finder *bootstrap.Finder, t *bootstrap
 // found founds the world with the other initial ranks.
 func (w *World) found(ctx context.Context, t *bootstrap.Target) error {
 	f := bootstrap.Founder{Target: t, Links: w.proc.mesh, Rank: w.proc.rank, Rejoin: w.proc.cfg.Rejoin, Timeout: w.proc.cfg.Options.Timeout, Log: w.proc.log}
+	f.HeartbeatLimit = w.proc.cfg.HeartbeatLimit
 	if w.proc.cfg.Endpoint != nil {
 		f.Pinned = "the shared endpoint was opened at " + w.proc.cfg.Endpoint.Addr()
 	} else if w.proc.cfg.Listen != "" {

@@ -2,6 +2,7 @@ package rendezvous
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
@@ -340,6 +341,9 @@ func (s *fileStore) Add(ctx context.Context, key string, delta int64) (int64, er
 }
 
 func (s *fileStore) CompareAndSet(ctx context.Context, key string, expected, desired []byte) ([]byte, error) {
+	if len(expected) > 0 && bytes.Equal(expected, desired) {
+		return s.peek(ctx, key, desired)
+	}
 	var now []byte
 	err := s.change(ctx, "compare-and-set", key, func(old []byte, ok bool) ([]byte, bool, error) {
 		if ok && !bytes.Equal(old, expected) || !ok && len(expected) > 0 {
@@ -351,6 +355,19 @@ func (s *fileStore) CompareAndSet(ctx context.Context, key string, expected, des
 	})
 	if err != nil {
 		return nil, err
+	}
+	return now, nil
+}
+
+// peek is a CompareAndSet that cannot change the value, which is how callers read a key without waiting for it. It
+// takes no lock, or many waiting ranks would keep the lock from those that write.
+func (s *fileStore) peek(ctx context.Context, key string, desired []byte) (now []byte, err error) {
+	err = cmp.Or(s.check(ctx, key), checkValue(desired))
+	if err == nil {
+		now, _, err = s.read(key)
+	}
+	if err != nil {
+		return nil, s.fail("compare-and-set", key, err)
 	}
 	return now, nil
 }

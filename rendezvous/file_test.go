@@ -160,6 +160,9 @@ func TestFileLockedByAnother(t *testing.T) {
 	require.Contains(t, err.Error(), "locked by another process")
 	_, err = s.Get(soon(t), "k")
 	require.NoError(t, err)
+	now, err := s.CompareAndSet(soon(t), "missing", []byte("-"), []byte("-"))
+	require.NoError(t, err)
+	require.Nil(t, now)
 }
 
 func TestFileNotWritable(t *testing.T) {

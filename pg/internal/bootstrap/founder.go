@@ -40,6 +40,8 @@ type Founder struct {
 	Rejoin bool // take the rank even if a live process has it
 	// Timeout is this rank's Options.Timeout. Gather raises it to the largest of all founders.
 	Timeout time.Duration
+	// HeartbeatLimit paces the questions to the rendezvous about founders that have not connected yet.
+	HeartbeatLimit time.Duration
 	// Pinned describes why this process cannot listen on another address. It is empty if it can.
 	Pinned string
 	Log    *slog.Logger
@@ -238,7 +240,7 @@ func (f *Founder) meetOne(ctx context.Context, r int, addr []byte) (fault.Member
 		}
 		link, most := f.Links.Connect, dialTimeout // of two founders, the higher rank dials
 		if r > f.Rank && !late {
-			link, most = f.Links.Await, awaitTimeout
+			link, most = f.Links.Await, max(awaitTimeout, f.HeartbeatLimit/5)
 		}
 		cctx, cancel := context.WithTimeout(ctx, most)
 		_, err = link(cctx, addr)
