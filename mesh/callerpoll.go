@@ -98,7 +98,12 @@ func (l *loop) stopLingerTimer(now time.Duration) {
 
 // Expect announces that a caller waits for a frame without polling. It ends the effect of Linger.
 func (m *Mesh) Expect() {
-	if l := m.loop; l.linger.on.Load() {
+	m.loop.dumps.want(m.loop)
+	m.loop.endLinger()
+}
+
+func (l *loop) endLinger() {
+	if l.linger.on.Load() {
 		l.epollMu.Lock()
 		defer l.epollMu.Unlock()
 		if l.linger.on.Swap(false) {

@@ -82,8 +82,8 @@ var errSlowHandshake = fmt.Errorf("it accepts connections, but has not answered 
 func (m *Mesh) awaitDial(ctx context.Context, a *Address) dialResult {
 	result, accepted := make(chan dialResult, 1), make(chan struct{})
 	go func() {
-		defer m.wg.Done()
 		defer bug.Caught()
+		defer m.wg.Done()
 		p, err := m.dial(ctx, a, sync.OnceFunc(func() { close(accepted) }))
 		result <- dialResult{p, m.endDial(a.Nonce), err}
 	}()

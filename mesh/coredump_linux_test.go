@@ -2,6 +2,7 @@ package mesh
 
 import (
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -18,6 +19,9 @@ func TestAPeerThatDumpsCoreHasDied(t *testing.T) {
 	spawn(t, "bystander").link(m)
 	k := spawn(t, "kid")
 	k.link(m)
+	require.Eventually(t, m.loop.dumps.resting.Load, time.Minute, time.Millisecond, "an idle process still looks")
+	m.Blocked(true)
+	time.Sleep(m.cfg.HeartbeatLimit) // the watch must outlast several looks
 	k.tell("dump %s", dir)
 	r.wait(t, "died kid")
 	require.True(t, coredump.InProgress(k.cmd.Process.Pid), "the dump has ended, or was cut short")

@@ -202,7 +202,10 @@ func (l *loop) iterate() {
 	now := l.m.Now()
 	l.heartbeat.discountDelay(l, now)
 	data := l.pollers.Load() > 0 || l.linger.on.Load()
-	l.m.Expect()
+	l.endLinger()
+	if len(evs) > 0 {
+		l.dumps.wanted.Store(true)
+	}
 	for _, e := range evs {
 		data = data || e.Token == tokenData
 		if e.Token == tokenEvent {

@@ -120,7 +120,8 @@ func (m realGround) Go(f func()) {
 
 // Await implements Waits.
 func (m realGround) Await(ctx context.Context, d time.Duration, chs ...<-chan struct{}) {
-	m.Expect()
+	m.Blocked(true)
+	defer m.Blocked(false)
 	var a, b <-chan struct{}
 	switch len(chs) {
 	case 2:

@@ -22,6 +22,7 @@ var addedNames = map[string]string{
 	"collectives.Config.AskAfter": "pg passes the heartbeat limit on, so that a slow network causes no further frames",
 	"mesh.Address.HeartbeatEvery": "a link beats at the pace of its stricter end, which a peer learns from the address",
 	"mesh.Address.HeartbeatLimit": "the same, and a joiner in pg paces its requests by it",
+	"mesh.Mesh.Blocked":           "pg says when a caller waits, so that an idle rank need not look for core dumps",
 	"mesh.ReportCoreDump":         "the launcher reports a dump for ranks that cannot see each other's processes",
 }
 
