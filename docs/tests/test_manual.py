@@ -68,6 +68,19 @@ def test_the_figure_of_transfers_is_refused_without_its_peer(monkeypatch):
         transfer([{"transfers": [copy]}])
 
 
+def test_a_run_that_missed_its_limit_is_not_published(monkeypatch):
+    monkeypatch.syspath_prepend(ROOT)
+    from scripts.figures.benchmark import Benchmark
+
+    def tables(ok):
+        run = {"bars": [{"what": "longest pause", "asked": 2, "measured": 3, "ok": ok}]}
+        return Benchmark((), lambda runs: [["runs"], [str(len(runs))]]).tables([json.dumps(run)])
+
+    assert tables(True) == {"main": [["runs"], ["1"]]}
+    with pytest.raises(ValueError, match="longest pause: 3, with a limit of 2"):
+        tables(False)
+
+
 def test_the_site_builds_strictly_and_can_be_searched(tmp_path):
     run("-m", "mkdocs", "build", "--strict", "--site-dir", tmp_path)
     found = {entry["title"]: entry["location"] for entry in json.loads((tmp_path / "search/search_index.json").read_text())["docs"]}

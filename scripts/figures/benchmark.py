@@ -21,7 +21,10 @@ class Benchmark:
     read: Reader
 
     def tables(self, outputs: Iterable[str]) -> dict[str, Table]:
-        made = self.read([record for output in outputs for record in records(output)])
+        runs = [record for output in outputs for record in records(output)]
+        for run in runs:
+            check_limits(run)
+        made = self.read(runs)
         return made if isinstance(made, dict) else {"main": made}
 
 
@@ -48,6 +51,14 @@ def records(output: str) -> Iterable[Any]:
             words = line.split()[2:]
             yield dict(zip(words[1::2], map(float, words[::2]), strict=True))
         position += len(line)
+
+
+def check_limits(run: Any) -> None:
+    """Raises for a run of serry chaos that has missed a limit, which its exit status does not show."""
+    for bar in run.get("bars", ()):
+        if not bar.get("ok", True):
+            missed = "{what}: {measured:g}, with a limit of {asked:g}".format(**bar)
+            raise ValueError(f"a run has missed its limit ({missed}); find the cause, or repeat it on an idle machine")
 
 
 def select(rows: Iterable[Any], **fields: object) -> list[Any]:

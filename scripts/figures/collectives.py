@@ -61,16 +61,23 @@ def collectives(runs: list[Any]) -> dict[str, Table]:
 
 
 @benchmark(
-    f"{BENCH} peers --who serry-go,serry-go-nocrc,openmpi,sockets-1 --ranks 2 --links tcp"
+    f"{BENCH} peers --who serry-go,sockets-1 --ranks 2 --links tcp"
     " --ops send,broadcast,all_gather --bytes 1MiB,16MiB --rounds 41 --json -"
 )
 def tcp(runs: list[Any]) -> Table:
-    table = [["in place", "serry", "bare socket", "serry/MPI", "the same without CRC"]]
+    table = [["in place", "serry's time, divided by a bare socket's"]]
     for bare in select(runs[0]["rows"], who="sockets-1"):
-        case = select(runs[0]["rows"], op=bare["op"], bytes=bare["bytes"], in_place=True)
-        times = [duration(1e3 * row["p50_us"]) for row in (one(case, who="serry-go"), bare)]
-        unchecked = number(ratio(case, "serry-go-nocrc")) if select(case, who="serry-go-nocrc") else ""
-        table.append([f"{bare['op']}, {size(bare['bytes'])}", *times, number(ratio(case, "serry-go")), unchecked])
+        ours = one(runs[0]["rows"], op=bare["op"], bytes=bare["bytes"], in_place=True, who="serry-go")
+        table.append([f"{bare['op']}, {size(bare['bytes'])}", number(ours["p50_us"] / bare["p50_us"])])
+    return table
+
+
+@benchmark("go test ./ep -run '^$' -bench HostsOfEight -benchtime 1x")
+def large_group(runs: list[Any]) -> Table:
+    table = [["ranks, on hosts of 8", "a step of one token", "Open MPI", "serry/MPI", "Go's heap in each rank"]]
+    for ranks, run in zip(("8", "32"), runs, strict=True):
+        ours, theirs = run["ns/op"], run["mpi-ns/op"]
+        table.append([ranks, duration(ours), duration(theirs), number(ours / theirs), f"{run['heap-MB']:.1f} MB"])
     return table
 
 

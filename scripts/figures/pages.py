@@ -61,6 +61,8 @@ def headlines() -> str:
     paused = "[The pause of a stream whose instance is killed](docs/guides/vllm-store.md), 4,000 tokens"
     getting = "[Getting 64 blocks of 2 MiB from the store](docs/reference/store.md#speed), over TCP"
     beside_mpi = (stepping, step), ("The same over TCP", remote)
+    crowded = "[A step of one token](docs/design/algorithms.md#cost-of-a-rank), 32 ranks on 4 hosts that share 2 cores"
+    large = row("large-group", "32")
     two, four = (row("collectives", f"{ranks} ranks, Go or C, beside MPI") for ranks in (2, 4))
     table = [
         ["case", "result", "for comparison"],
@@ -70,6 +72,7 @@ def headlines() -> str:
         [repaired, repair["p50"], f"without a fault, steps are up to {calm['p50']} apart"],
         [cut_off, host["longest time"], "1 s of that is the heartbeat limit"],
         *([label, cells["serry"], f"{cells['serry/MPI']} times MPI's time"] for label, cells in beside_mpi),
+        [crowded, large["a step of one token"], f"{large['serry/MPI']} times MPI's time over TCP"],
         beside_gloo(f"[all_reduce from torch]({benchmarks}#beside-gloo), 256 KiB, 2 ranks, shared memory", "shared memory"),
         beside_gloo("The same over TCP", "TCP"),
         [paused, stream["with the store"], f"{stream['without it']} without serry's store, which saves the prefill"],
