@@ -16,8 +16,8 @@ if tag=$(git describe --tags --exact-match --match 'v*' 2>/dev/null) && [ "$tag"
 	exit 1
 fi
 
-# Release 0.4.0 has no tag.
-previous=${PREVIOUS:-$(git describe --tags --abbrev=0 --match 'v*' --exclude "v$version" 2>/dev/null || echo 2064564a)}
+# Release 0.5.0 has no tag.
+previous=${PREVIOUS:-$(git describe --tags --abbrev=0 --match 'v*' --exclude "v$version" 2>/dev/null || echo 4906f2c9)}
 say "comparing the Go API with that of $previous ..."
 GOBIN=$scratch go install golang.org/x/exp/cmd/apidiff@v0.0.0-20261211212107-2c960c75c82f
 mkdir "$scratch/previous"

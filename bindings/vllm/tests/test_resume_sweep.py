@@ -17,7 +17,7 @@ from servers import VENV, direct, environment, get, needs_vllm
 
 pytestmark = [pytest.mark.long, needs_vllm]
 
-RELEASES = {"0.2.0": "e1505149", "0.3.0": "c784aaa2", "0.4.0": "2064564a"}
+RELEASES = {"0.2.0": "e1505149", "0.3.0": "c784aaa2", "0.4.0": "2064564a", "0.5.0": "4906f2c9"}
 STREAMS = {"chat", "choices", "completion", "response", "message"}
 
 

@@ -2,4 +2,4 @@
 package version
 
 // Number must be a valid version under Python's PEP 440 and, with a v in front, for Go modules. The build of the wheels reads this line.
-const Number = "0.5.0"
+const Number = "0.6.0"
