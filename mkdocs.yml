@@ -28,75 +28,72 @@ markdown_extensions:
 nav:
   - Overview: README.md
   - All pages: docs/index.md
-  - Concepts:
+  - Start:
       - docs/reference/deployments.md
-      - docs/reference/failures.md
-      - docs/reference/platforms.md
-  - Guides:
       - docs/guides/install.md
+      - docs/reference/platforms.md
+      - examples/README.md
+  - vLLM and SGLang behind the proxy:
       - docs/guides/streams.md
-      - docs/guides/vllm.md
       - docs/guides/vllm-pairs.md
-      - docs/guides/vllm-store.md
       - docs/guides/sglang.md
-      - docs/guides/sglang-elastic.md
+      - docs/reference/proxy.md
+      - docs/reference/streams.md
+      - docs/reference/sglang.md
+  - Training with torch:
       - docs/guides/torch.md
+      - docs/reference/torch.md
+      - docs/reference/failures.md
+      - docs/reference/profiling.md
+  - Expert parallelism:
       - docs/guides/transformers.md
       - docs/guides/split.md
+      - docs/guides/vllm.md
+      - docs/guides/sglang-elastic.md
       - docs/guides/go.md
-      - docs/guides/mooncake.md
       - docs/guides/deep-ep.md
+      - docs/reference/transformers.md
+      - docs/reference/vllm-serve.md
+      - docs/reference/ep.md
+      - docs/reference/ep-torch.md
+      - docs/reference/placement.md
+  - KV caches, transfers and weights:
+      - docs/guides/vllm-store.md
+      - docs/guides/mooncake.md
       - docs/guides/weights.md
+      - docs/reference/store.md
+      - docs/reference/store-operations.md
+      - docs/reference/transfer.md
+      - docs/reference/weights.md
+      - docs/reference/mooncake-api.md
+  - Operations:
+      - docs/reference/production.md
       - docs/guides/kubernetes.md
+      - docs/reference/chart.md
       - docs/guides/slurm.md
       - docs/guides/ray.md
-      - examples/README.md
-  - Running:
-      - docs/reference/production.md
       - docs/reference/operating.md
-      - docs/reference/proxy.md
-      - docs/reference/routing.md
-      - docs/reference/streams.md
-      - docs/reference/routers.md
-      - docs/reference/plugins.md
-      - docs/reference/vllm-serve.md
-      - docs/reference/vllm-recovery.md
-      - docs/reference/sglang.md
-      - docs/reference/chart.md
-      - docs/reference/store-operations.md
+      - docs/reference/security.md
       - docs/reference/etcd.md
       - docs/reference/upgrading.md
-      - docs/reference/security.md
-      - docs/reference/troubleshooting.md
+  - Hardware:
+      - docs/reference/gpu.md
+      - docs/reference/rdma.md
+  - Reference:
       - docs/reference/commands.md
       - Commands that measure and test: docs/reference/commands-testing.md
       - docs/reference/variables.md
       - docs/reference/metrics.md
-      - docs/reference/glossary.md
-  - Programming:
       - docs/reference/python.md
-      - docs/reference/torch.md
-      - docs/reference/ep.md
-      - docs/reference/ep-torch.md
-      - docs/reference/placement.md
-      - docs/reference/transformers.md
-      - docs/reference/profiling.md
-      - docs/reference/weights.md
-      - docs/reference/transfer.md
-      - docs/reference/store.md
       - docs/reference/c.md
-      - docs/reference/mooncake-api.md
-  - Hardware:
-      - docs/reference/gpu.md
-      - docs/reference/gpu-kernels.md
-      - docs/reference/rdma.md
-      - docs/reference/topology.md
+      - docs/reference/glossary.md
   - Design:
       - ARCHITECTURE.md
       - RATIONALE.md
       - docs/design/algorithms.md
       - docs/design/reliability.md
       - docs/design/benchmarks.md
+      - docs/design/gpu-kernels.md
       - docs/design/replay.md
   - Project:
       - CONTRIBUTING.md

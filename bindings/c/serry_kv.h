@@ -50,7 +50,7 @@ typedef struct serry_kv_config {
   const char *name; /* of the memory and disk that this client contributes; NULL: "host:port" of its engine */
   uint64_t memory; /* bytes to contribute; they are committed as they are used */
   const char *disk_dir; /* a directory to contribute as an SSD tier, or NULL */
-  uint64_t disk_bytes; /* the most that it may hold; 0: 90% of the free space */
+  uint64_t disk_bytes; /* the most that it may hold; 0: 90% of its used plus free space */
   int64_t timeout; /* how long a call waits for the master, for space or for an owner; 0: 30 s */
   serry_engine engine; /* an engine to share, which must stay open until serry_kv_close has returned; 0: the client opens one */
   /* Its listen, secret, tls_*, only_tcp, only_rdma and devices apply; secret and tls_* also towards the master. May be NULL. */

@@ -79,7 +79,7 @@ def test_every_route(stack, fleet, router, order):
     url, proxy = chain(stack, order, router, fleet.relays)
     assert serry("status", proxy.url).returncode == 0
     got = [outcome(url, proxy, path) for path in PATHS if fleet.name == "sglang" or path != "/generate"]
-    manual = (ROOT / "docs/reference/routers.md").read_text()
+    manual = (ROOT / "docs/reference/proxy.md").read_text()
     row = re.search(rf"(?m)^\| {order} \| {ROUTERS[router]} [\d.]+ \| (.*) \|$", manual)[1]
     assert got == row.split(" | ")[: len(got)]
     carried = [path for path, cell in zip(PATHS, got, strict=False) if cell == "yes"]

@@ -24,6 +24,6 @@ assert args.device_ids == [3] and args.data_parallel_rank == 3
 @pytest.mark.long
 @needs_vllm
 def test_vllm_accepts_the_flags():
-    page = (ROOT / "docs/reference/gpu-kernels.md").read_text()
+    page = (ROOT / "docs/design/gpu-kernels.md").read_text()
     flags = re.search(r"SERRY_EP_KERNELS=on vllm serve (.*?) &\n", page, re.DOTALL)[1].replace("\\\n", "").replace("$rank", "3")
     subprocess.run([VENV / "bin/python", "-c", PARSE, *shlex.split(flags)], env=environment(), check=True, timeout=600)

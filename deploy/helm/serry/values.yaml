@@ -65,7 +65,7 @@ prefill:
   nodes: 1
   # Replicas that an upgrade starts before it stops old ones. More than 0 needs spare GPUs.
   maxSurge: 0
-  # vLLM's metrics, by which proxies see each other's load. With a store, vLLM 0.32 needs serry-vllm in its image for them.
+  # vLLM's metrics, by which proxies see each other's load. With a store, vLLM 0.32 needs serry-streams or serry-vllm in its image for them.
   statistics: true
   args: []
   resources:
