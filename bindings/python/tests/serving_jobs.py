@@ -24,6 +24,10 @@ ROOT = pathlib.Path(__file__).parents[3]
 LIMIT = 60
 
 
+def status(pid):
+    return subprocess.run([sys.executable, "-m", "serry", "status", str(pid)], capture_output=True, text=True).stdout
+
+
 @functools.cache
 def program(package):
     path = ROOT / "build/tests" / package.replace("/", "-")
@@ -148,8 +152,7 @@ class Job(contextlib.ExitStack):
         return self.metric(rank, "serry_ep_missing_experts")
 
     def verdict(self, rank):
-        done = subprocess.run([sys.executable, "-m", "serry", "status", str(self.processes[rank].pid)], capture_output=True, text=True)
-        return done.stdout
+        return status(self.processes[rank].pid)
 
     def cause_outage(self):
         """Returns a survivor, which cannot get the lost experts."""
@@ -195,4 +198,4 @@ class Example(Job):
         return bool(self._get("/health"))
 
     def verdict(self, rank):
-        return subprocess.run([sys.executable, "-m", "serry", "status", str(self.workers[rank]["pid"])], capture_output=True, text=True).stdout
+        return status(self.workers[rank]["pid"])
