@@ -96,7 +96,8 @@ func (l *loop) stopLingerTimer(now time.Duration) {
 	}
 }
 
-// Expect announces that a caller waits for a frame without polling. It ends the effect of Linger.
+// Expect announces that a caller waits for a frame without polling. It ends the effect of Linger, and has the mesh look
+// for peers that dump core.
 func (m *Mesh) Expect() {
 	m.loop.dumps.want(m.loop)
 	m.loop.endLinger()

@@ -19,8 +19,8 @@ const connectTime = 5 * time.Second
 
 // dial makes the first connection to a process, and returns its Peer. It tries shared memory first if the process is on this host.
 //
-// caller limits only the opening of a socket, after which dial calls accepted. The handshake has a time limit of its
-// own: an interrupted one could leave only one side linked, and a slow peer would have to do its part again.
+// The caller's context limits only the opening of a socket. Once one is open, dial calls accepted. The handshake has its
+// own time limit: an interrupted one could leave only one side linked, and a slow peer would have to do its part again.
 func (m *Mesh) dial(caller context.Context, a *Address, accepted func()) (*Peer, error) {
 	connecting, stop := context.WithTimeout(caller, connectTime)
 	defer stop()

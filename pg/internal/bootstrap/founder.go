@@ -223,7 +223,7 @@ func (f *Founder) meet(ctx context.Context, addrs [][]byte) ([]fault.Member, err
 }
 
 // These limit how long a founder waits for another rank's address, and how long it dials it, before it checks whether that rank has a new
-// address. A handshake that has begun goes on meanwhile.
+// address. A handshake that has begun goes on meanwhile. A raised heartbeat limit lengthens the wait to a fifth of that limit.
 const (
 	awaitTimeout = time.Second
 	dialTimeout  = 6 * time.Second
