@@ -2,6 +2,7 @@ package mesh
 
 import (
 	"bytes"
+	"cmp"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -18,6 +19,7 @@ type dumpWatch struct {
 	next    time.Duration // 0: the watch rests, or there is no peer on this host
 	turn    uint64        // the id of the last peer whose turn it was
 	suspect *Peer         // it was dumping at the last look
+	proc    coredump.Reader
 
 	wanted  atomic.Bool  // since the last look, a caller has waited or the loop has had an event
 	blocked atomic.Int32 // callers that are between Blocked(true) and Blocked(false)
@@ -65,7 +67,7 @@ func (d *dumpWatch) run(l *loop) {
 		return
 	}
 	suspect := d.suspect
-	if suspect != nil && suspect.mem.dumps() {
+	if suspect != nil && d.dumps(suspect) {
 		l.reportDeath(suspect, DeathExited)
 	}
 	d.next, d.suspect = 0, nil
@@ -80,7 +82,7 @@ func (d *dumpWatch) run(l *loop) {
 
 // look checks some peers, and schedules the next look if there are any.
 func (d *dumpWatch) look(l *loop) {
-	successor := l.nextNeighbour(func(a, b *Peer) bool { return bytes.Compare(a.nonce[:], b.nonce[:]) < 0 }, &Peer{nonce: l.m.nonce})
+	successor := nextNeighbour(l, l.m.nonce[:], func(p *Peer) []byte { return p.nonce[:] }, bytes.Compare)
 	if successor == nil {
 		d.resting.Store(false)
 		return
@@ -88,21 +90,22 @@ func (d *dumpWatch) look(l *loop) {
 	d.start(l)
 	peers := append(make([]*Peer, 0, 1+peersInTurn), successor)
 	for range peersInTurn {
-		p := l.nextNeighbour(func(a, b *Peer) bool { return a.id < b.id }, &Peer{id: d.turn})
+		p := nextNeighbour(l, d.turn, func(p *Peer) uint64 { return p.id }, cmp.Compare)
 		d.turn = p.id
 		if !slices.Contains(peers, p) {
 			peers = append(peers, p)
 		}
 	}
 	for _, p := range peers {
-		if p.mem.dumps() {
+		if d.dumps(p) {
 			d.suspect, d.next = p, l.m.Now()+coredump.Settle
 		}
 	}
 }
 
-// nextNeighbour returns the peer on this host that follows another in a circular order, or nil.
-func (l *loop) nextNeighbour(less func(a, b *Peer) bool, after *Peer) *Peer {
+// nextNeighbour returns the peer on this host whose key follows after in a circular order, or nil.
+func nextNeighbour[K any](l *loop, after K, key func(*Peer) K, compare func(a, b K) int) *Peer {
+	less := func(a, b *Peer) bool { return compare(key(a), key(b)) < 0 }
 	var first, next *Peer
 	for _, p := range l.byID {
 		if p.mem == nil || p.ended.Load() {
@@ -111,7 +114,7 @@ func (l *loop) nextNeighbour(less func(a, b *Peer) bool, after *Peer) *Peer {
 		if first == nil || less(p, first) {
 			first = p
 		}
-		if less(after, p) && (next == nil || less(p, next)) {
+		if compare(after, key(p)) < 0 && (next == nil || less(p, next)) {
 			next = p
 		}
 	}
@@ -121,6 +124,6 @@ func (l *loop) nextNeighbour(less func(a, b *Peer) bool, after *Peer) *Peer {
 	return next
 }
 
-func (f *peerSegment) dumps() bool {
-	return f.pidfd >= 0 && coredump.InProgress(coredump.PidOf(f.pidfd))
+func (d *dumpWatch) dumps(p *Peer) bool {
+	return p.mem.pidfd >= 0 && d.proc.InProgress(d.proc.PidOf(p.mem.pidfd))
 }

@@ -24,6 +24,6 @@ func TestAPeerThatDumpsCoreHasDied(t *testing.T) {
 	time.Sleep(m.cfg.HeartbeatLimit) // the watch must outlast several looks
 	k.tell("dump %s", dir)
 	r.wait(t, "died kid")
-	require.True(t, coredump.InProgress(k.cmd.Process.Pid), "the dump has ended, or was cut short")
+	require.True(t, new(coredump.Reader).InProgress(k.cmd.Process.Pid), "the dump has ended, or was cut short")
 	require.Zero(t, r.count("died bystander"))
 }

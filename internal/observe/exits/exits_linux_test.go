@@ -88,7 +88,7 @@ func TestAKilledRankIsReported(t *testing.T) {
 func TestARankThatDumpsCoreIsReported(t *testing.T) {
 	dump.SkipUnlessPossible(t)
 	pid := awaitReport(t, func(_ *exec.Cmd, input io.Closer) { require.NoError(t, input.Close()) })
-	require.True(t, coredump.InProgress(pid), "the dump has ended, or was cut short")
+	require.True(t, new(coredump.Reader).InProgress(pid), "the dump has ended, or was cut short")
 }
 
 // awaitReport starts a rank, ends it, and returns its pid when its peer has heard of that from the launcher.

@@ -150,13 +150,14 @@ func (w *Watcher) follow(c net.Conn) {
 
 // awaitCoreDump reports whether a process has begun to dump core before ended is closed.
 func awaitCoreDump(pid int, ended <-chan struct{}) bool {
+	var proc coredump.Reader
 	for wait := dumpPoll; ; {
 		select {
 		case <-ended:
 			return false
 		case <-time.After(wait):
 		}
-		if !coredump.InProgress(pid) {
+		if !proc.InProgress(pid) {
 			wait = dumpPoll
 		} else if wait == coredump.Settle {
 			return true
