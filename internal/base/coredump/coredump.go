@@ -7,7 +7,6 @@ import (
 	"slices"
 	"strconv"
 	"time"
-	"unsafe"
 
 	"golang.org/x/sys/unix"
 )
@@ -38,15 +37,14 @@ func (r *Reader) PidOf(pidfd int) int {
 func (r *Reader) read(before string, number int, after string) []byte {
 	r.buf = strconv.AppendInt(append(r.buf[:0], before...), int64(number), 10)
 	r.buf = append(append(r.buf, after...), 0)
-	cwd := unix.AT_FDCWD // unix.Open would allocate a copy of the path
-	fd, _, errno := unix.Syscall(unix.SYS_OPENAT, uintptr(cwd), uintptr(unsafe.Pointer(&r.buf[0])), unix.O_RDONLY|unix.O_CLOEXEC)
-	if errno != 0 {
+	fd, ok := open(r.buf)
+	if !ok {
 		return nil
 	}
-	defer unix.Close(int(fd))
+	defer unix.Close(fd)
 	for r.buf = r.buf[:0]; ; {
 		r.buf = slices.Grow(r.buf, 4096)
-		n, _ := unix.Read(int(fd), r.buf[len(r.buf):cap(r.buf)])
+		n, _ := unix.Read(fd, r.buf[len(r.buf):cap(r.buf)])
 		if n <= 0 {
 			return r.buf
 		}
