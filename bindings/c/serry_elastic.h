@@ -80,8 +80,8 @@ typedef struct serry_elastic_status {
  * From then on the library writes to the slots that serve no expert, and peers read the others: the program must write to none. */
 SERRY_API int serry_elastic_new(serry_ep ep, const serry_elastic_config *config, serry_elastic *elastic, serry_error *error);
 
-/* serry_elastic_sync is collective. Call it after each serry_boundary, and only there. The first such call comes before the first step.
- * It never waits for a copy. A step that began before one call must end before the next. */
+/* serry_elastic_sync is collective. Call it after each serry_boundary, before the next step. A loop that begins with a boundary
+ * needs no earlier call. It never waits for a copy. A step that began before one call must end before the next. */
 SERRY_API int serry_elastic_sync(serry_elastic elastic, serry_elastic_status *status, serry_error *error);
 
 /* serry_elastic_derive is serry_ep_derive with the present placement of a layer. Its dispatches count towards that layer's loads.
