@@ -1,6 +1,7 @@
 """Breaks the connection to a real engine at a chosen place in its answer."""
 
 import contextlib
+import itertools
 import re
 import socket
 import socketserver
@@ -21,8 +22,11 @@ class Relay(socketserver.ThreadingTCPServer):
 
     @classmethod
     def cut(cls, mark, count, pause=0.0):
-        """Breaks an answer after so many marks. The pause comes before the last one, so that the client has a part."""
-        cls.plans.append((re.escape(mark), count, pause))
+        """Breaks an answer after so many marks. The pause comes before the last one, so that the client has a part.
+
+        Each plan counts for itself, because a connection carries many answers.
+        """
+        cls.plans.append((re.escape(mark), itertools.count(1), count, pause))
 
     def __exit__(self, *_):
         self.shutdown()
@@ -34,12 +38,11 @@ class Relay(socketserver.ThreadingTCPServer):
             self._copy(server, client)
 
     def _copy(self, source, target):
-        seen = 0
         with contextlib.suppress(OSError):
             while data := source.recv(1 << 16):
-                for mark, count, pause in self.plans[:1]:
+                for mark, seen, count, pause in self.plans[:1]:
                     for found in re.finditer(mark, data):
-                        if (seen := seen + 1) == count:
+                        if next(seen) == count:
                             self.plans.pop(0)
                             target.sendall(data[: found.start()])
                             time.sleep(pause)

@@ -62,13 +62,16 @@ def assert_equal(got, want, about=""):
 
 def check_cuts(url, relay, requests, cuts=(3, 20)):
     """Cuts each answer at the relays before the decoders, and compares it with the undisturbed one."""
+    missed = 0  # an answer may end before its cut
     for request in requests:
         want = ask(url, *request)
         assert want[0] == 200, (request, want)
         for cut in cuts:
             relay.cut(b": serry chunk", cut)
             assert_equal(ask(url, *request), want, request)
+            missed += len(relay.plans)
             relay.plans.clear()
+    assert missed < len(requests) * len(cuts) / 2
 
 
 def for_pairs(requests):
