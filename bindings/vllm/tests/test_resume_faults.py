@@ -88,6 +88,8 @@ class Rounds:
             self.admin("drain", other)
         self.admin("resume", victim)
         until(lambda: self.status(victim)["ready"], self._proxy_log.read_text)
+        # In a pair, the warm-up of an abandoned move runs on to its first token. The gate must not hold and count it.
+        until(lambda: not self.status(victim)["requests"], self._proxy_log.read_text)
         before = continued(self.url)
         (victim.folder / "held").unlink(missing_ok=True)
         victim.gate(0)
