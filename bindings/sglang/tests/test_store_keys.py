@@ -95,9 +95,22 @@ def test_a_save_names_its_prefix_to_any_client(call):
     assert named == [["a_k", "b_k"]]
 
 
-def test_a_whole_prefix_is_named_at_most_once_a_minute(monkeypatch):
+@pytest.mark.parametrize(("pages", "seconds"), [(50, 0.5), (2000, 20), (6000, 60), (131072, 60)])
+def test_a_shorter_prefix_is_named_again_sooner(monkeypatch, pages, seconds):
     clock = SimpleNamespace(monotonic=lambda: 0)
     monkeypatch.setattr(prompts, "time", clock)
+    touches, prefix = prompts._Touches(), list(map(str, range(pages)))
+    assert touches.pages_to_name(prefix, ["a"]) == [*prefix, "a"]
+    clock.monotonic = lambda: 0.99 * seconds
+    assert touches.pages_to_name(prefix, ["b"]) == [prefix[-1], "b"]
+    clock.monotonic = lambda: 1.01 * seconds
+    assert touches.pages_to_name(prefix, ["c"]) == [*prefix, "c"]
+
+
+def test_a_long_prefix_is_named_at_most_once_a_minute(monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: 0)
+    monkeypatch.setattr(prompts, "time", clock)
+    monkeypatch.setattr(prompts, "_SECONDS_PER_PAGE", 60)  # so that a few pages are long
     touches = prompts._Touches()
 
     def named(second, prefix, new):

@@ -1,7 +1,8 @@
 """Names the parent of each save to the store, and at times the whole prefix. SGLang names only what it lacks or saves.
 
 The store places the new blocks with their parent, and counts the named ones as used. A whole prefix can have
-100,000 pages, so it is named at most once a minute.
+100,000 pages, so a long one is named at most once a minute. A short one costs little and is named sooner, because a busy pool
+can evict everything that was not used for a minute, and the rest of a conversation is useless without its first pages.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from _serry_plugin import prompts
 logger = logging.getLogger("serry_sglang")
 
 _TOUCH_SECONDS = 60
+_SECONDS_PER_PAGE = 0.01  # a prefix waits this long for each of its pages, up to _TOUCH_SECONDS
 
 
 class _Touches:
@@ -37,7 +39,7 @@ class _Touches:
             self._times = {page: touched for page, touched in self._times.items() if touched > expired}
             self._purged = now
         touched = self._times.get(prefix[-1], expired) if prefix else expired
-        if touched > expired:
+        if touched > max(expired, now - len(prefix) * _SECONDS_PER_PAGE):
             self._times.update(dict.fromkeys(new, touched))
             return [prefix[-1], *new]
         pages = [*prefix, *new]
