@@ -36,7 +36,7 @@ def _wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
 class SurvivalCallback(TrainerCallback):  # type: ignore[misc]
     """Use it as ``trainer.add_callback(SurvivalCallback(trainer))``, with a default group that has ``on_failure="continue"``.
 
-    The step in which a rank is lost uses the mean over the survivors' samples. Then :func:`serry.shrink` gives the survivors new ranks,
+    The step in which a rank is lost uses the mean over the survivors' tokens. Then :func:`serry.shrink` gives the survivors new ranks,
     and the lowest saves. An evaluation or a checkpoint during which a rank was lost is repeated. The survivors keep their shares of the
     training data, so the lost rank's share of each epoch is left out.
     """
