@@ -154,3 +154,17 @@ func TestStopwatchSkipsAStop(t *testing.T) {
 	require.Equal(t, sleepAtMost, s.read(time.Minute+sleepAtMost))
 	require.Equal(t, sleepAtMost+longestGap, s.read(time.Hour))
 }
+
+func TestALongWaitSleepsLongerUntilItsTimeoutIsNear(t *testing.T) {
+	const ms = time.Millisecond
+	for name, c := range map[string]struct{ waited, timeLeft, heartbeatLimit, want time.Duration }{
+		"a new wait":              {ms, time.Minute, time.Second, 100 * ms},
+		"a long wait":             {time.Second, time.Minute, time.Second, 200 * ms},
+		"a near timeout":          {time.Second, 130 * ms, time.Second, 130 * ms},
+		"an overdue operation":    {time.Second, -ms, time.Second, 100 * ms},
+		"a short heartbeat limit": {time.Second, time.Minute, 300 * ms, 100 * ms},
+		"a long heartbeat limit":  {time.Second, time.Minute, time.Hour, 200 * ms},
+	} {
+		require.Equal(t, c.want, sleepLimit(c.waited, c.timeLeft, c.heartbeatLimit), name)
+	}
+}

@@ -25,6 +25,7 @@ type waitReporter struct {
 
 	since     time.Duration // when the wait began
 	awake     stopwatch     // the clock of timeouts
+	timeLeft  time.Duration // how long the oldest operation had until its timeout, at the last call of reportOverdue
 	overdueAt time.Duration // when an overdue operation was last reported, by that clock
 	shownAt   time.Duration // when the wait was last published for `serry status`; 0: it is not published
 	meter     waitMeter
@@ -101,6 +102,7 @@ func (r *waitReporter) clearShown() {
 // reportOverdue tells the protocol when the oldest operation has exceeded its timeout, and repeats that every overdueInterval.
 func (r *waitReporter) reportOverdue(now time.Duration, w *Work) {
 	if r.queue.empty() {
+		r.timeLeft = 0
 		return
 	}
 	r.quitting.onWait()
@@ -112,7 +114,8 @@ func (r *waitReporter) reportOverdue(now time.Duration, w *Work) {
 	if h.started == 0 || r.queue.head().op.AwaitsStream() {
 		h.started = now
 	}
-	if now-h.started < h.op.Deadline || now-r.overdueAt < r.proc.overduePause(r.overdueAt-h.started-h.op.Deadline) {
+	r.timeLeft = h.op.Deadline - (now - h.started)
+	if r.timeLeft > 0 || now-r.overdueAt < r.proc.overduePause(r.overdueAt-h.started-h.op.Deadline) {
 		return
 	}
 	r.overdueAt = now

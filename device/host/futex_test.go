@@ -169,6 +169,35 @@ func TestHotCallsDoNotAllocate(t *testing.T) {
 	}
 }
 
+// A wait that follows a timeout takes another path into the kernel.
+func TestAnIdleWaitTimesOutAndIsWoken(t *testing.T) {
+	for name, wait := range map[string]func(*atomic.Uint32, time.Duration) (FutexResult, error){
+		"FutexWait": func(w *atomic.Uint32, d time.Duration) (FutexResult, error) { return FutexWait(w, 0, d) },
+		"FutexWaitBits": func(w *atomic.Uint32, d time.Duration) (FutexResult, error) {
+			return FutexWaitBits(w, 0, 1, Mono()+int64(d))
+		},
+	} {
+		w := new(atomic.Uint32)
+		var res FutexResult
+		allocs := testing.AllocsPerRun(10, func() { res, _ = wait(w, 2*idleWait) })
+		require.Zero(t, allocs, name)
+		require.Equal(t, FutexTimedOut, res, name)
+		require.True(t, lastWaitRanOut.Load(), name)
+
+		done := make(chan FutexResult, 1)
+		go func() {
+			res, _ := wait(w, time.Minute)
+			done <- res
+		}()
+		eventually(t, "woken", func() bool {
+			_, err := FutexWake(w, 1)
+			return err == nil && len(done) > 0
+		})
+		require.Equal(t, FutexWoken, <-done, name)
+		require.False(t, lastWaitRanOut.Load(), name)
+	}
+}
+
 func BenchmarkSchedYield(b *testing.B) {
 	for b.Loop() {
 		SchedYield()

@@ -30,9 +30,39 @@ func FutexWait(addr *atomic.Uint32, val uint32, timeout time.Duration) (FutexRes
 		ts = unix.NsecToTimespec(int64(timeout))
 		tsp = &ts
 	}
-	_, _, errno := unix.Syscall6(unix.SYS_FUTEX, uintptr(unsafe.Pointer(addr)), futexWait, uintptr(val),
-		uintptr(unsafe.Pointer(tsp)), 0, 0)
+	idle := lastWaitRanOut.Load() && timeout >= idleWait
+	return sleepOnFutex(addr, futexWait, val, tsp, 0, idle)
+}
+
+// lastWaitRanOut is set if this process's last wait on a futex ended by its timeout.
+var lastWaitRanOut atomic.Bool
+
+// idleWait is how long a system call keeps its P before the runtime's monitor thread takes it away.
+const idleWait = 10 * time.Millisecond
+
+// sleepOnFutex makes the system call of a wait. A wait that is likely to be idle gives up its P first, for the reason
+// that blockInEpoll names. Other waits keep it, so that they return sooner.
+func sleepOnFutex(addr *atomic.Uint32, op, val uint32, ts *unix.Timespec, bits uint32, idle bool) (FutexResult, error) {
+	var errno syscall.Errno
+	if idle {
+		errno = blockInFutex(addr, op, val, ts, bits)
+	} else {
+		_, _, errno = unix.Syscall6(unix.SYS_FUTEX, uintptr(unsafe.Pointer(addr)), uintptr(op), uintptr(val),
+			uintptr(unsafe.Pointer(ts)), 0, uintptr(bits))
+	}
+	if ranOut := errno == unix.ETIMEDOUT; ranOut != lastWaitRanOut.Load() {
+		lastWaitRanOut.Store(ranOut)
+	}
 	return futexResult(errno, "futex wait")
+}
+
+//go:nosplit
+func blockInFutex(addr *atomic.Uint32, op, val uint32, ts *unix.Timespec, bits uint32) (errno syscall.Errno) {
+	entersyscallblock()
+	_, _, errno = syscall.RawSyscall6(unix.SYS_FUTEX, uintptr(unsafe.Pointer(addr)), uintptr(op), uintptr(val),
+		uintptr(unsafe.Pointer(ts)), 0, uintptr(bits))
+	exitsyscall()
+	return errno
 }
 
 // FutexWake wakes at most n threads that wait on addr, and returns how many it woke. It cannot block.
@@ -48,9 +78,8 @@ func FutexWake(addr *atomic.Uint32, n int) (int, error) {
 // FutexWaitBits is like FutexWait, but FutexWakeBits wakes it only if their bits overlap. until is a time of Mono.
 func FutexWaitBits(addr *atomic.Uint32, val, bits uint32, until int64) (FutexResult, error) {
 	deadline := unix.NsecToTimespec(until)
-	_, _, errno := unix.Syscall6(unix.SYS_FUTEX, uintptr(unsafe.Pointer(addr)), futexWaitBits, uintptr(val),
-		uintptr(unsafe.Pointer(&deadline)), 0, uintptr(bits))
-	return futexResult(errno, "futex wait")
+	idle := lastWaitRanOut.Load() && until-Mono() >= int64(idleWait)
+	return sleepOnFutex(addr, futexWaitBits, val, &deadline, bits, idle)
 }
 
 // FutexWakeBits wakes the threads in FutexWait, and those in FutexWaitBits that have one of these bits. It cannot block.
