@@ -115,7 +115,7 @@ func (r *waitReporter) reportOverdue(now time.Duration, w *Work) {
 		h.started = now
 	}
 	r.timeLeft = h.op.Deadline - (now - h.started)
-	if r.timeLeft > 0 || now-r.overdueAt < r.proc.overduePause(r.overdueAt-h.started-h.op.Deadline) {
+	if now-h.started < h.op.Deadline || now-r.overdueAt < r.proc.overduePause(r.overdueAt-h.started-h.op.Deadline) {
 		return
 	}
 	r.overdueAt = now
