@@ -85,7 +85,7 @@ func (h worldHost) Install(in fault.Install) {
 		}
 	}
 	for _, m := range in.Lost {
-		if p, ok := w.peers.remove(m.ID).(*mesh.Peer); ok && p.Arena() != nil {
+		if p, ok := w.peers.remove(m.ID).(*mesh.Peer); ok && p.SameHost() {
 			w.keeper.unmapTimer.add(p, w.proc.ground.Now())
 		}
 	}

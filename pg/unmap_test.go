@@ -103,3 +103,13 @@ func TestLostRankIsUnmappedAfterLateRelease(t *testing.T) {
 	runtime.KeepAlive(inUse)
 	require.Eventually(t, func() bool { return mapping.Value() == nil }, 30*time.Second, 100*time.Millisecond)
 }
+
+// A rank maps the memory of each peer on its host, even if their data travels over TCP.
+func TestLostRankIsUnmappedWithoutSharedMemoryLinks(t *testing.T) {
+	defer debug.SetGCPercent(debug.SetGCPercent(-1))
+	ws := worlds(t, 2, Config{ArenaBytes: 16 << 20, Links: "tcp"})
+	mapping := mappingOf(ws[0], 1)
+	require.True(t, mapping.Value().SameHost())
+	require.NoError(t, ws[1].Close())
+	require.Eventually(t, func() bool { return mapping.Value() == nil }, 30*time.Second, 100*time.Millisecond)
+}
