@@ -1,8 +1,7 @@
-# Needs Go 1.26. The Python packages and some checks need more: see make deps.
+# Needs Go 1.27. The Python packages and some checks need more: see make deps.
 
 PKG       ?= ./...
 P         ?= 3
-# A count, because Go before 1.27 sometimes reports the end of a duration as a failure (go.dev/issue/75804).
 FUZZTIME  ?= 50000x
 BENCHARGS ?= all
 PEERARGS  ?=

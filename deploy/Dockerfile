@@ -9,7 +9,7 @@
 
 ARG ENGINE=vllm/vllm-openai:v0.32.0
 
-FROM golang:1.26-bookworm AS source
+FROM golang:1.27-bookworm AS source
 WORKDIR /src
 COPY go.mod go.sum ./
 RUN go mod download

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Installs what the other targets need, or prints how to. Only Go 1.26 is required: checks that need a missing tool are skipped.
+# Installs what the other targets need, or prints how to. Only Go 1.27 is required: checks that need a missing tool are skipped.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 if ! command -v go >/dev/null; then
-	echo "deps: Go is missing; version 1.26 or later is required: https://go.dev/doc/install" >&2
+	echo "deps: Go is missing; version 1.27 or later is required: https://go.dev/doc/install" >&2
 	exit 1
 fi
 version=$(go env GOVERSION)
 case $version in
-go1.[0-9] | go1.[0-9].* | go1.1[0-9]* | go1.2[0-5]*)
-	echo "deps: this is $version; version 1.26 or later is required: https://go.dev/doc/install" >&2
+go1.[0-9] | go1.[0-9].* | go1.1[0-9]* | go1.2[0-6]*)
+	echo "deps: this is $version; version 1.27 or later is required: https://go.dev/doc/install" >&2
 	exit 1
 	;;
 esac
@@ -25,7 +25,7 @@ python=${PYTHON:-python3}
 skipped="the Python packages, and the Go tests that run torch programs, are skipped"
 version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2>/dev/null || true)
 if [[ $version =~ ^(2\..*|3\.[0-9]|3\.10)$ ]]; then
-	echo "deps: $python is Python $version: $skipped. Install 3.11 or later and select it: PYTHON=python3.12 make test"
+	echo "deps: $python is Python $version: $skipped. Install 3.11 or later and select it: PYTHON=python3.14 make test"
 elif ! "$python" -c 'import ensurepip, os, sys, sysconfig, venv
 sys.exit(not os.path.exists(sysconfig.get_path("include") + "/Python.h"))' 2>/dev/null; then
 	name=$(basename "$python")

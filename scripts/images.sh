@@ -12,10 +12,11 @@ if [ "${1:-}" != inside ]; then
 		echo "images: this needs root on Debian"
 		exit 77
 	fi
-	if [ ! -d build/vllm/lib/python3.11 ]; then
-		echo "images: build/vllm must have the images' Python, 3.11: PYTHON=python3.11 scripts/vllm.sh"
+	if [ ! -x /usr/bin/python3.11 ]; then
+		echo "images: this needs the images' Python, which is Debian 12's /usr/bin/python3.11"
 		exit 77
 	fi
+	PYTHON=/usr/bin/python3.11 scripts/vllm.sh "$images/vllm"
 	if ! dpkg -s "${packages[@]}" &>/dev/null; then
 		command -v containerd >/dev/null || new=1
 		apt-get update -q && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends "${packages[@]}"
@@ -39,12 +40,12 @@ echo 'int pause(void); int main(void) { for (;;) pause(); }' | gcc -static -x c 
 
 mkdir -p "$(go env GOMODCACHE)" "$(go env GOCACHE)"
 volumes=(-v "$(go env GOROOT):/usr/local/go:ro" -v "$(go env GOMODCACHE):/go/pkg/mod" -v "$(go env GOCACHE):/go/cache")
-volumes+=(-v "$(realpath build/vllm/lib/python3.11/site-packages):/vllm:ro")
+volumes+=(-v "$images/vllm/lib/python3.11/site-packages:/vllm:ro")
 build() { # TARGET NAME ARGUMENT...
 	echo "images: building $2 ..."
 	buildah build --pull-never --layers --isolation chroot "${volumes[@]}" --target "$1" --tag "localhost/$2" "${@:3}"
 }
-for pair in pause=pause debian=debian:bookworm-slim golang=golang:1.26-bookworm vllm=vllm; do
+for pair in pause=pause debian=debian:bookworm-slim golang=golang:1.27-bookworm vllm=vllm; do
 	build "${pair%=*}" "${pair#*=}" -f deploy/tests/pods/Dockerfile "$images/base"
 done
 build serry serry --build-arg ENGINE=localhost/vllm -f deploy/Dockerfile .

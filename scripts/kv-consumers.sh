@@ -11,15 +11,18 @@ esac
 here=$(dirname "${BASH_SOURCE[0]}")
 build=$here/../build
 folder=${1:-$build/kv-consumers}
-alone=(sglang==0.5.23 lmcache==0.5.7.post1 torchvision==0.28.0 gguf)
+sglang=sglang==0.5.23
+alone=(lmcache==0.5.7.post1 torchvision==0.28.0 gguf)
 others=(aiofile aiofiles ipython 'meteorjson<4' nvtx orjson sortedcontainers)
 
-[ "$(cat "$folder/.installed" 2>/dev/null)" != "${alone[*]} ${others[*]}" ] || exit 0
+[ "$(cat "$folder/.installed" 2>/dev/null)" != "$sglang ${alone[*]} ${others[*]}" ] || exit 0
 say() { echo "kv-consumers: $*"; }
 # shellcheck source=scripts/packages.sh
 . "$here/packages.sh"
-say "installing ${alone[*]} into $folder ..."
+say "installing $sglang ${alone[*]} into $folder ..."
 use_environment "${SERRY_TEST_VLLM:-$build/vllm}"
+# SGLang has no build for Python 3.14, but its storage classes are pure Python.
+add_packages --only-binary :all: --target "$folder" --no-deps --python-version 3.13 "$sglang"
 add_packages --only-binary :all: --target "$folder" --no-deps "${alone[@]}"
 add_packages --only-binary :all: --target "$folder" "${others[@]}"
-echo "${alone[*]} ${others[*]}" >"$folder/.installed"
+echo "$sglang ${alone[*]} ${others[*]}" >"$folder/.installed"

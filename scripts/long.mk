@@ -48,4 +48,4 @@ check-with-engines: check-with-vllm check-with-sglang
 check-with-cluster: check-with-engines
 	$(step) 10m scripts/kubernetes.sh
 	$(step) 10m scripts/promtool.sh
-	$(step) 60m --needs build/vllm/.vllm scripts/images.sh
+	$(step) 60m scripts/images.sh

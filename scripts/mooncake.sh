@@ -12,8 +12,11 @@ venv=${1:-$(dirname "${BASH_SOURCE[0]}")/../build/mooncake}
 wheel=mooncake-transfer-engine==0.3.14
 
 [ "$(cat "$venv/.mooncake" 2>/dev/null)" != "$wheel" ] || exit 0
-echo "mooncake: installing $wheel into $venv ..."
-"$venv/bin/python" -m pip --version >/dev/null 2>&1 || "${PYTHON:-python3}" -m venv "$venv"
+say() { echo "mooncake: $*"; }
+# shellcheck source=scripts/packages.sh
+. "$(dirname "${BASH_SOURCE[0]}")/packages.sh"
+say "installing $wheel into $venv ..."
+use_environment "$venv" 3.14
 pip=("$venv/bin/python" -m pip --quiet --disable-pip-version-check)
 "${pip[@]}" uninstall --yes mooncake-transfer-engine-non-cuda 2>/dev/null # an older release, with the same files
 "${pip[@]}" install "$wheel" nvidia-cuda-runtime-cu12 numpy

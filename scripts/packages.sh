@@ -18,11 +18,24 @@ missing() {
 	exit 77
 }
 
-# use_environment VENV makes a virtual environment with pip and uv, if there is none, and selects it for add_packages.
+# make_environment VENV [NEWEST] makes a virtual environment with pip. NEWEST, such as 3.13, is the last Python for
+# which its packages have builds. If ours is newer, uv finds an older one, or downloads it.
+make_environment() {
+	local python=${PYTHON:-python3}
+	if [ $# = 1 ] || "$python" -c "import sys; sys.exit(sys.version_info.minor > ${2#3.})"; then
+		"$python" -m venv "$1"
+		return
+	fi
+	use_environment "$(dirname "${BASH_SOURCE[0]}")/../build/uv"
+	"$bin/uv" venv --quiet --clear --seed --no-project --python ">=3.11,<3.$((${2#3.} + 1))" "$1" ||
+		missing "could not get a Python from 3.11 to $2"
+}
+
+# use_environment VENV [NEWEST] makes a virtual environment with uv, if there is none, and selects it for add_packages.
 # uv links files from the user's cache, so another clone gets the same packages in seconds.
 use_environment() {
+	"$1/bin/python" -m pip --version >/dev/null 2>&1 || make_environment "$@"
 	bin=$1/bin
-	"$bin/python" -m pip --version >/dev/null 2>&1 || "${PYTHON:-python3}" -m venv "$1"
 	[ -x "$bin/uv" ] || "$bin/python" -m pip install --quiet --disable-pip-version-check uv ||
 		missing "could not install uv"
 	index

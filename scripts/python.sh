@@ -12,7 +12,7 @@ without() {
 
 [ "$(uname -s)" = Linux ] || without "the Python packages need Linux"
 python=${PYTHON:-python3}
-"$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || without "Python 3.11 or later is missing (make deps, or PYTHON=python3.12 make python)"
+"$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || without "Python 3.11 or later is missing (make deps, or PYTHON=python3.14 make python)"
 for tool in go g++; do
 	command -v $tool >/dev/null || without "$tool is missing (make deps)"
 done

@@ -18,7 +18,7 @@ say() { echo "sglang: $*"; }
 # shellcheck source=scripts/packages.sh
 . "$here/packages.sh"
 say "installing $wheel into $venv (some minutes, 3 GB to download) ..."
-use_environment "$venv"
+use_environment "$venv" 3.13
 add_packages --only-binary :all: --no-deps "$wheel"
 add_packages --only-binary :all: -r "$here/sglang-requirements.txt"
 echo "$wanted" >"$venv/.sglang"

@@ -1,7 +1,8 @@
 """Tries serry with other versions of torch than that of build/venv. Run it with build/venv/bin/python, after make python.
 
 Without --torch, it runs all tests that use torch with the oldest supported version, and the backend's tests with the versions that vLLM and
-SGLang require. It compiles the adapter against the headers of the last release of every other version.
+SGLang require. These include the oldest and the newest Python, which uv downloads if they are missing.
+It compiles the adapter against the headers of the last release of every other version.
 Exit codes: 1 a version fails, 2 bad usage, 77 no network.
 """
 
@@ -9,6 +10,7 @@ import argparse
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -26,6 +28,8 @@ OLDEST = (2, 9)
 
 # docs/reference/torch.md lists these: the oldest supported version, and those of vLLM 0.32's CPU build and SGLang 1.0.1.
 TESTED = ["2.9.1", "2.13.0", "2.15.0"]
+# The oldest and the newest supported Python. The other versions of torch get that of build/venv.
+PYTHONS = {"2.9.1": "3.11", "2.15.0": "3.15"}
 SUITES = ["bindings/python/tests", "bindings/mooncake/tests", "bindings/deep_ep/tests"]
 PACKAGE = ROOT / "bindings/python"
 BACKEND = "collectives endings faults frameworks groups like_gloo messages private reconfigure survivors torch_suite".split()
@@ -83,14 +87,19 @@ def environment(version: str) -> Path:
     venv = ROOT / "build/torches" / version
     python = venv / "bin/python"
     say(f"{version}: installing into {venv} (downloads up to 3 GB the first time) ...")
-    if not python.exists():
-        subprocess.run([sys.executable, "-m", "venv", "--without-pip", venv], check=True)
     # packages.sh points uv to pip's index, and uv reads its overrides from the package's pyproject.toml.
     uv = f'. scripts/packages.sh && index && cd {PACKAGE.relative_to(ROOT)} && exec "$bin/uv" "$@"'
+    if not python.exists():
+        make = ["bash", "-c", uv, "uv", "venv", "--quiet", "--clear", "--no-project"]
+        subprocess.run([*make, "--python", PYTHONS.get(version, sys.executable), venv], cwd=ROOT, check=True)
     install = ["bash", "-c", uv, "uv", "pip", "install", "--quiet", "--python", str(python)]
     others = [r for r in requirements() if not r.startswith("torch==")]
     subprocess.run([*install, f"torch=={version}", "setuptools", *others], cwd=ROOT, check=True)  # torch 2.9's tests import it
-    subprocess.run([*install, "--no-deps", "--reinstall", *(ROOT / "build/wheels").glob("*.whl")], cwd=ROOT, check=True)
+    with tempfile.TemporaryDirectory() as folder:
+        # Only the ready-made adapter ties a wheel to one Python, and this torch compiles its own.
+        built = (ROOT / "build/wheels").glob("*.whl")
+        wheels = [shutil.copy(w, Path(folder, re.sub(r"cp\d+-cp\d+", "py3-none", w.name))) for w in built]
+        subprocess.run([*install, "--no-deps", "--reinstall", *wheels], cwd=ROOT, check=True)
     say(f"{version}: compiling ...")
     subprocess.run([python, "-m", "serry._build"], check=True, stdout=sys.stderr)  # the engines share its cache
     return python
@@ -108,13 +117,13 @@ def uses_torch(file: Path, seen: set[Path]) -> bool:
 
 
 def test(version: str, tests: list[str], keyword: str) -> None:
-    """Runs those of the tests that are not marked long. Each suite has a conftest.py, and so needs a pytest of its own."""
+    """Runs those of the tests that are not marked long, and torchft's. Each suite has a conftest.py, and so needs a pytest of its own."""
     python = environment(version)
     codes = []
     for suite in SUITES:
         if chosen := [t for t in tests if Path(t).is_relative_to(suite)]:
             say(f"{version}: testing {' '.join(chosen)} ...")
-            options = ["--rootdir", suite, "-m", "not long", "-k", keyword, "-p", "no:cacheprovider", "-o", "faulthandler_timeout=120", "-rfEs"]
+            options = ["--rootdir", suite, "-m", "not long or torchft", "-k", keyword, "-p", "no:cacheprovider", "-o", "faulthandler_timeout=120", "-rfEs"]
             options += [f"--ignore={f}" for f in (ROOT / suite).glob("test_*.py") if not uses_torch(f, set())]
             codes.append(subprocess.run([python, "-m", "pytest", *options, *chosen], cwd=ROOT, stdout=sys.stderr).returncode)
     if 0 not in codes or set(codes) - {0, 5}:  # 5: the keyword matches no test of this suite

@@ -26,14 +26,15 @@ jobs:
           fetch-depth: 0 # the Go API is compared with the previous release's
       - uses: actions/setup-go@v5
         with:
-          go-version: "1.26" # not go.mod's, which is the oldest patch that builds serry
+          go-version: "1.27" # not go.mod's, which is the oldest patch that builds serry
           check-latest: true
       - uses: actions/setup-python@v5
         with:
           python-version: | # the last is the default, for which the wheel gets its torch adapter
-            3.15
             3.11
-      - run: make release OTHER_PYTHONS=python3.15
+            3.15
+            3.14
+      - run: make release OTHER_PYTHONS="python3.11 python3.15"
       - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --generate-notes dist/*
         env:
           GH_TOKEN: ${{ github.token }}

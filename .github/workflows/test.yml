@@ -22,7 +22,7 @@ jobs:
     timeout-minutes: 90
     # The tests run as root on Debian: they install packages and create network namespaces.
     container:
-      image: golang:1.26-bookworm
+      image: golang:1.27-bookworm
       options: --privileged --shm-size 4g
     steps:
       - uses: actions/checkout@v4

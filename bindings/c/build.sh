@@ -18,6 +18,7 @@ rm -f "$out/libserry.so.h" # what cgo made of the Go functions: serry.h is the h
 root=$out/mooncake-root
 mkdir -p "$root/lib" "$root/include"
 cp transfer_engine/transfer_engine_c.h "$root/include"
+# c2x is C23, by the name that the older compilers in the engines' images also know.
 # shellcheck disable=SC2016 # $ORIGIN is for the loader
-$(go env CC) -std=c11 -O2 -Wall -Wextra -shared -fPIC -o "$root/lib/libtransfer_engine.so" transfer_engine/transfer_engine.c \
+$(go env CC) -std=c2x -O2 -Wall -Wextra -shared -fPIC -o "$root/lib/libtransfer_engine.so" transfer_engine/transfer_engine.c \
   -Wl,-soname,libtransfer_engine.so -Wl,-rpath,'$ORIGIN/../..:$ORIGIN' "$out/libserry.so.0"

@@ -11,6 +11,7 @@ import (
 	"net"
 	"net/http/httptest"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -84,6 +85,25 @@ func TestExamples(t *testing.T) {
 			require.Equal(t, "the mean rank of 2 is 0.5; meanwhile: 4.99995e+09\n", rs[0].out)
 		})
 	}
+}
+
+// Users' programs may be written in older standards than ours.
+func TestHeadersCompileInOlderStandards(t *testing.T) {
+	headers, _ := filepath.Glob("serry*.h")
+	examples, _ := filepath.Glob("examples/*.c")
+	require.NotEmpty(t, headers)
+	require.NotEmpty(t, examples)
+	headers = append(headers, "transfer_engine/transfer_engine_c.h")
+	check := func(compiler string, args ...string) {
+		if _, err := exec.LookPath(compiler); err != nil {
+			t.Skipf("no %s", compiler)
+		}
+		strict := []string{"-fsyntax-only", "-Wall", "-Wextra", "-Werror", "-pedantic", "-I."}
+		out, err := exec.Command(compiler, append(strict, args...)...).CombinedOutput()
+		require.NoError(t, err, "%s", out)
+	}
+	check("gcc", slices.Concat([]string{"-std=c11", "-xc"}, headers, examples)...)
+	check("g++", slices.Concat([]string{"-std=c++17", "-xc++", "examples/gradients.cpp"}, headers)...)
 }
 
 func TestArguments(t *testing.T) {

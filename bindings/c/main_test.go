@@ -48,9 +48,9 @@ func program(t *testing.T, source string, flags ...string) string {
 	t.Helper()
 	lib, err := library()
 	require.NoError(t, err)
-	compiler, std := "gcc", "-std=c11"
+	compiler, std := "gcc", "-std=c2x"
 	if filepath.Ext(source) == ".cpp" {
-		compiler, std = "g++", "-std=c++17"
+		compiler, std = "g++", "-std=c++23"
 	}
 	if _, err := exec.LookPath(compiler); err != nil {
 		t.Skipf("no %s", compiler)

@@ -62,7 +62,7 @@ class Hook(BuildHookInterface):
     def library(self, bindings: Path, out: Path, policy: str) -> Path:
         """Builds libserry.so.0, and mooncake-root with libtransfer_engine.so, into the folder out."""
         if shutil.which("go") is None:
-            sys.exit("serry: Go is missing: install version 1.26 or later (https://go.dev/doc/install)")
+            sys.exit("serry: Go is missing: install version 1.27 or later (https://go.dev/doc/install)")
         self.say("compiling libserry.so.0 (this takes a minute or more the first time)")
         build = [str(bindings / "c" / "build.sh"), str(out), f"-trimpath={bool(policy)}", *_go_tags(policy)]
         done = subprocess.run(build, env=_cgo_environment(policy), stdin=subprocess.DEVNULL)

@@ -17,7 +17,7 @@ from manifests import CHART, ROOT, built
 
 pytestmark = pytest.mark.long
 
-CLUSTER, PODS, VLLM = ROOT / "scripts/cluster.sh", ROOT / "deploy/tests/pods", ROOT / "build/vllm"
+CLUSTER, PODS, VLLM = ROOT / "scripts/cluster.sh", ROOT / "deploy/tests/pods", ROOT / "build/images/vllm"
 SMALL = {"resources": {"requests": {"cpu": "50m", "memory": "64Mi"}}}
 ENGINES = {"replicas": 2, "resources": SMALL["resources"] | {"limits": {"nvidia.com/gpu": None}}}
 OBJECTS = 2 * 1024 * 85 // 100  # of 1 MiB, in two stores of 1 GiB

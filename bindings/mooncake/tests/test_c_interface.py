@@ -19,7 +19,7 @@ BYTES = 1500 * 1000
 def program(tmp_path_factory):
     root = serry_file("libserry.so.0").with_name("mooncake-root")
     source, binary = pathlib.Path(__file__).with_name("c_consumers.c"), tmp_path_factory.mktemp("c") / "c_consumers"
-    flags = ["-std=c11", "-Wall", "-Wextra", "-Werror", f"-I{root}/include", f"-L{root}/lib", f"-Wl,-rpath,{root}/lib"]
+    flags = ["-std=c2x", "-Wall", "-Wextra", "-Werror", f"-I{root}/include", f"-L{root}/lib", f"-Wl,-rpath,{root}/lib"]
     subprocess.run(["gcc", source, "-o", binary, *flags, "-ltransfer_engine"], check=True)
     return binary
 

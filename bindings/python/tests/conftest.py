@@ -13,6 +13,7 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     config.addinivalue_line("markers", "long: takes minutes; runs only when asked for (-m long)")
     config.addinivalue_line("markers", "serry: tests what gloo does not have")
+    config.addinivalue_line("markers", "torchft: needs a Python for which torchft has a build")
     config.addinivalue_line("markers", "gpu: uses the simulated CUDA driver, or real GPUs with SERRY_TEST_GPU=1")
     config.option.markexpr = config.option.markexpr or "not long"
     ranks.BACKEND = config.getoption("--backend")

@@ -32,7 +32,7 @@ def _compiled(name: str, *libraries: str) -> str:
     if not library.exists():
         part = library.with_suffix(f".{os.getpid()}")
         folders = [f"-isystem{packages}/torch/include", f"-isystem{packages}/nvidia/cu13/include", f"-L{packages}/torch/lib"]
-        flags = ["-std=c++20", "-Wall", "-shared", "-fPIC", "-Wl,-rpath,$ORIGIN"]
+        flags = ["-std=c++23", "-Wall", "-shared", "-fPIC", "-Wl,-rpath,$ORIGIN"]
         subprocess.run(["g++", *flags, *folders, source, driver, *libraries, "-o", part], check=True)
         part.replace(library)
     return str(library)

@@ -162,7 +162,9 @@ def quorums(rank, port):
     return sums
 
 
-@pytest.mark.skipif(os.uname().machine != "x86_64", reason="build/venv has torchft only on x86-64")
+@pytest.mark.torchft
+@pytest.mark.skipif(os.uname().machine != "x86_64", reason="torchft has a build only for x86-64")
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="torchft has no build for this Python, so scripts/torches.py runs instead")
 def test_torchft():
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     assert ranks.run(quorums, 3, store.port, group=False, dead=[0], timeout=300) == [None, [7, 6], [7, 6]]

@@ -83,7 +83,7 @@ func TestDeclarations(t *testing.T) {
 	include := nvidiaHeaders(t)
 	compile := func(old, wrong string) ([]byte, error) {
 		edited := func(file string) string { return strings.Replace(read(t, file), old, wrong, 1) }
-		cc := exec.Command("g++", "-std=c++17", "-fsyntax-only", "-w", "-I"+include, "-xc++", "-")
+		cc := exec.Command("g++", "-std=c++23", "-fsyntax-only", "-w", "-I"+include, "-xc++", "-")
 		cc.Stdin = strings.NewReader(assertions(t, edited("cuda_types.h"), edited("cuda_functions.h"), edited("errors.go")))
 		return cc.CombinedOutput()
 	}

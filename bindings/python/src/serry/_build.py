@@ -32,7 +32,7 @@ _HERE = Path(__file__).resolve().parent
 #: The module name that the C++ gives to PYBIND11_MODULE.
 MODULE = "_torch"
 
-_FLAGS = ("-std=c++20", "-O2", "-g0", "-fPIC", "-fvisibility=hidden", "-fvisibility-inlines-hidden", "-DNDEBUG",
+_FLAGS = ("-std=c++23", "-O2", "-g0", "-fPIC", "-fvisibility=hidden", "-fvisibility-inlines-hidden", "-DNDEBUG",
           f"-DTORCH_EXTENSION_NAME={MODULE}", "-D_GLIBCXX_USE_CXX11_ABI=1", "-Wall", "-Wno-unknown-pragmas")  # fmt: skip
 _LIBRARIES = ("c10", "torch_cpu", "torch", "torch_python")
 

@@ -22,7 +22,7 @@ func module(t *testing.T, file string) (root string) {
 		require.NoError(t, os.MkdirAll(filepath.Dir(p), 0o755))
 		require.NoError(t, os.WriteFile(p, []byte(text), 0o644))
 	}
-	write("go.mod", "module example.test/m\n\ngo 1.26\n")
+	write("go.mod", "module example.test/m\n\ngo 1.27\n")
 	write("main.go", file)
 	for _, f := range []string{"broken.go", "names.go"} {
 		b, err := os.ReadFile(filepath.Join("..", "..", "..", "..", brokenDir, f))

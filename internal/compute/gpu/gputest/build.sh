@@ -3,7 +3,7 @@
 set -euo pipefail
 cd "$(dirname "$0")"
 cache=${XDG_CACHE_HOME:-${HOME:-/tmp}/.cache}/serry-test-cuda
-cxx=("${CXX:-g++}" -std=c++20 -O1 -fPIC -fvisibility=hidden -ffp-contract=off -fno-strict-aliasing -fcf-protection=none)
+cxx=("${CXX:-g++}" -std=c++23 -O1 -fPIC -fvisibility=hidden -ffp-contract=off -fno-strict-aliasing -fcf-protection=none)
 
 # cached BUILD NAME SOURCE... prints the path of the file NAME, which the function BUILD makes once for each version of the sources.
 cached() {

@@ -35,7 +35,7 @@ func TestNoTwoThreadsOfAKernelConflict(t *testing.T) {
 		require.NoError(t, err, "%s", out)
 		return string(out)
 	}
-	flags := "-std=c++20 -O1 -w -ffp-contract=off -fno-strict-aliasing -U_FORTIFY_SOURCE -Itestdata/races testdata/races/step.cpp"
+	flags := "-std=c++23 -O1 -w -ffp-contract=off -fno-strict-aliasing -U_FORTIFY_SOURCE -Itestdata/races testdata/races/step.cpp"
 	if runtime.GOARCH == "amd64" {
 		flags += " -fcf-protection=none"
 	}

@@ -11,7 +11,7 @@ cp "$here/ranks.py" "$out/"
 compile() { # compiler, name, sources and flags
 	local cc=$1 name=$2
 	shift 2
-	"$cc" -std=gnu11 -O2 -Wall -Wextra -o "$out/$name" "$here/rank.c" "$@"
+	"$cc" -std=gnu2x -O2 -Wall -Wextra -o "$out/$name" "$here/rank.c" "$@"
 }
 
 rm -f "$out"/{serry,sockets,openmpi,mpich}
@@ -27,5 +27,5 @@ for mpi in openmpi mpich; do
 done
 rm -f "$out/mpi_ep"
 if command -v mpicc.openmpi >/dev/null; then
-	mpicc.openmpi -std=gnu11 -O3 -march=native -Wall -Wextra -o "$out/mpi_ep" "$here/mpi_ep.c"
+	mpicc.openmpi -std=gnu2x -O3 -march=native -Wall -Wextra -o "$out/mpi_ep" "$here/mpi_ep.c"
 fi
