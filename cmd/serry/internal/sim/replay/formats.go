@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"encoding/csv"
 	"encoding/json"
+	"encoding/json/jsontext"
 	"errors"
 	"fmt"
 	"io"
@@ -96,15 +97,20 @@ func readJSONLines(r io.Reader, add func(*record) error) error {
 // readJSONValues reads the elements of an array, or objects that follow each other.
 func readJSONValues(r io.Reader, array bool, add func(*record) error) error {
 	limit := &recordLimit{Reader: r}
-	decoder := json.NewDecoder(limit)
+	decoder := jsontext.NewDecoder(limit, jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true))
 	if array {
-		_, _ = decoder.Token() // the caller has seen the bracket
+		_, _ = decoder.ReadToken() // the caller has seen the bracket
 	}
 	number := 0
-	for decoder.More() {
+	for decoder.PeekKind() != ']' {
+		object, err := decoder.ReadValue()
+		if err == io.EOF {
+			return nil
+		}
+		if array && errors.Is(err, io.ErrUnexpectedEOF) {
+			return fmt.Errorf("the array is not closed after request %d; is the file complete?", number)
+		}
 		number++
-		var object json.RawMessage
-		err := decoder.Decode(&object)
 		if err == nil {
 			err = addObject(object, add)
 		}
@@ -114,11 +120,9 @@ func readJSONValues(r io.Reader, array bool, add func(*record) error) error {
 		limit.used = 0
 	}
 	if array {
-		if _, err := decoder.Token(); err != nil {
-			return fmt.Errorf("the array is not closed after request %d; is the file complete?", number)
-		}
+		_, _ = decoder.ReadToken() // the closing bracket
 	}
-	if _, err := decoder.Token(); err != io.EOF {
+	if _, err := decoder.ReadToken(); err != io.EOF {
 		return fmt.Errorf("the requests end after number %d, but the file goes on", number)
 	}
 	return nil

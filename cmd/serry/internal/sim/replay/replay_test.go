@@ -107,6 +107,8 @@ func TestAmbiguousFiles(t *testing.T) {
 		header + "0,5,5\n2025-06-15T12:00:00,5,5": "line 3: timestamp is in ISO 8601, but the earlier ones are in milliseconds",
 		`{"timestamp": {"0": 1}}`:                 `orient="records"`,
 		"[" + early + ", 1]":                      "request 2: not a JSON object",
+		"[" + early + ",":                         "not closed",
+		"[" + early + ",]":                        "request 2",
 		"[" + early:                               "not closed",
 		"[" + early + "]\n[" + early + "]":        "the file goes on",
 	} {
