@@ -47,7 +47,7 @@ def test_files_as_people_save_them(tmp_path, monkeypatch, mark, encoding):
 
 @pytest.mark.parametrize(
     ("text", "reason"),
-    [("", "line 1"), ("[]", "object"), ("{}", "lacks"), ("[" * 100_000, "recursion"), ('{"local_buffer_size": "50%"}', "local_buffer")],
+    [("", "line 1"), ("[]", "object"), ("{}", "lacks"), ("[" * 100_000, "deeply"), ('{"local_buffer_size": "50%"}', "local_buffer")],
     ids=range(5),
 )
 def test_bad_files(tmp_path, text, reason):

@@ -91,7 +91,9 @@ def read_file(path: str | os.PathLike[str]) -> dict[str, Any]:
             raise ValueError(f"it has more than {_MAX_FILE} bytes")
         if not isinstance(values := parse_json(data.decode(json.detect_encoding(data))), dict):
             raise ValueError("it must hold one JSON object")
-    except (ValueError, RecursionError) as err:
+    except RecursionError:
+        raise ValueError(f"{path} is not a configuration file: it is nested too deeply") from None
+    except ValueError as err:
         raise ValueError(f"{path} is not a configuration file: {err}") from None
     return values
 
