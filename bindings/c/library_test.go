@@ -32,7 +32,7 @@ func TestExports(t *testing.T) {
 	require.NoError(t, err)
 	info, err := os.Stat(path)
 	require.NoError(t, err)
-	require.Less(t, info.Size(), int64(30_500_000)) // the largest parts are the etcd client, the KV store and go-nvml
+	require.Less(t, info.Size(), int64(30_000_000)) // the largest parts are the etcd client, the KV store and go-nvml
 	lib, err := elf.Open(path)
 	require.NoError(t, err)
 	defer lib.Close()
