@@ -1,7 +1,7 @@
 """Tries serry with other versions of torch than that of build/venv. Run it with build/venv/bin/python, after make python.
 
 Without --torch, it runs all tests that use torch with the oldest supported version, and the backend's tests with the versions that vLLM and
-SGLang require. These include the oldest and the newest Python, which uv downloads if they are missing.
+SGLang require. It runs one of them on the oldest supported Python and one on the newest, which uv may download.
 It compiles the adapter against the headers of the last release of every other version.
 Exit codes: 1 a version fails, 2 bad usage, 77 no network.
 """
@@ -10,7 +10,6 @@ import argparse
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -95,13 +94,12 @@ def environment(version: str) -> Path:
     install = ["bash", "-c", uv, "uv", "pip", "install", "--quiet", "--python", str(python)]
     others = [r for r in requirements() if not r.startswith("torch==")]
     subprocess.run([*install, f"torch=={version}", "setuptools", *others], cwd=ROOT, check=True)  # torch 2.9's tests import it
-    with tempfile.TemporaryDirectory() as folder:
-        # Only the ready-made adapter ties a wheel to one Python, and this torch compiles its own.
-        built = (ROOT / "build/wheels").glob("*.whl")
-        wheels = [shutil.copy(w, Path(folder, re.sub(r"cp\d+-cp\d+", "py3-none", w.name))) for w in built]
-        subprocess.run([*install, "--no-deps", "--reinstall", *wheels], cwd=ROOT, check=True)
+    ours = list((ROOT / "build/wheels").glob("*.whl"))
+    if version in PYTHONS:  # serry's wheel is for the Python of build/venv, so this one builds its own
+        ours = [PACKAGE, *(wheel for wheel in ours if wheel.name.endswith("-any.whl"))]
+    subprocess.run([*install, "--no-deps", "--no-build-isolation", "--reinstall", *ours], cwd=ROOT, check=True)
     say(f"{version}: compiling ...")
-    subprocess.run([python, "-m", "serry._build"], check=True, stdout=sys.stderr)  # the engines share its cache
+    subprocess.run([python, "-m", "serry._build"], check=True, stdout=sys.stderr)  # an engine with this torch and Python shares the cache
     return python
 
 
