@@ -165,6 +165,8 @@ func TestALongWaitSleepsLongerUntilItsTimeoutIsNear(t *testing.T) {
 		"a short heartbeat limit": {time.Second, time.Minute, 300 * ms, 100 * ms},
 		"a long heartbeat limit":  {time.Second, time.Minute, time.Hour, 200 * ms},
 	} {
-		require.Equal(t, c.want, sleepLimit(c.waited, c.timeLeft, c.heartbeatLimit), name)
+		require.Equal(t, c.want, sleepLimit(t.Context(), c.waited, c.timeLeft, c.heartbeatLimit), name)
+		polled := struct{ Asked }{} // as from Python, whose Ctrl-C must not take longer
+		require.Equal(t, 100*ms, sleepLimit(polled, c.waited, c.timeLeft, c.heartbeatLimit), name)
 	}
 }

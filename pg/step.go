@@ -122,7 +122,7 @@ func (d *driver) stepUntil(ctx context.Context, step, done func() bool, w *Work)
 			m.Expect()
 		}
 		d.lock.setHolderAsleep(true) // from here on, new waiters wake this goroutine
-		limit := sleepLimit(now-first, d.waiting.timeLeft, d.proc.cfg.HeartbeatLimit)
+		limit := sleepLimit(ctx, now-first, d.waiting.timeLeft, d.proc.cfg.HeartbeatLimit)
 		if d.lock.hasPairWaiters() {
 			limit = pairTimeSlice
 		} else if d.sibling.more {
@@ -137,8 +137,9 @@ func (d *driver) stepUntil(ctx context.Context, step, done func() bool, w *Work)
 
 // sleepLimit returns how long a waiting driver may sleep. Each wake-up costs CPU time, so it sleeps up to twice as long
 // in a long wait whose timeout is not near. It still wakes often enough to keep the mesh looking for core dumps.
-func sleepLimit(waited, timeLeft, heartbeatLimit time.Duration) time.Duration {
-	if waited < sleepAtMost {
+// Nothing wakes it when an Asked context ends, so a wait with such a context never sleeps longer.
+func sleepLimit(ctx context.Context, waited, timeLeft, heartbeatLimit time.Duration) time.Duration {
+	if _, polled := ctx.(Asked); polled || waited < sleepAtMost {
 		return sleepAtMost
 	}
 	return max(sleepAtMost, min(2*sleepAtMost, timeLeft, heartbeatLimit/5))

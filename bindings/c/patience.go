@@ -27,6 +27,10 @@ type patience struct {
 // askEvery is how often a waiting call runs the program's interrupt callback.
 const askEvery = 100 * time.Millisecond
 
+// askAfter is the least time between two runs of the callback. It is shorter than askEvery, so that a poll which comes
+// a little early is not skipped.
+const askAfter = askEvery * 9 / 10
+
 // check is the program's interrupt callback, or nil if it has set none.
 var check atomic.Pointer[C.check_call]
 
@@ -66,9 +70,9 @@ func (p *patience) Err() error {
 	case p.err != nil:
 		return p.err
 	case p.next == 0:
-		p.next = now + int64(askEvery)
+		p.next = now + int64(askAfter)
 	case now >= p.next:
-		p.next = now + int64(askEvery)
+		p.next = now + int64(askAfter)
 		if f := check.Load(); f != nil && C.call_check(*f) != 0 {
 			p.err = errInterrupted
 		}
