@@ -102,8 +102,11 @@ def start_control_plane():
 
 
 class Engine(http.server.BaseHTTPRequestHandler):
+    prompted = set()  # the addresses that have seen a client's prompt
+
     def do_GET(self):
-        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        if b'"Hi"' in self.rfile.read(int(self.headers.get("Content-Length", 0))):
+            self.prompted.add(self.server.server_address[0])
         allowed = not self.path.startswith("/v1") or self.headers["Authorization"] == f"Bearer {ENGINE_KEY}"
         self.send_response(200 if allowed else 401)
         self.end_headers()
@@ -160,9 +163,15 @@ class Proxy:
     def complete(self, key=CLIENT_KEY):
         return self.call("/v1/completions", key, b'{"model": "m", "prompt": "Hi"}')[0]
 
+    def instances(self):
+        return json.loads(self.call("/instances", self.env["SERRY_ADMIN_TOKEN"])[1])
+
+    def unready(self):
+        return [i["url"] for i in self.instances() if i.get("unready")]
+
     def wait_for(self, what, *instances):
         def ready():
-            return {i["url"] for i in json.loads(self.call("/instances", self.env["SERRY_ADMIN_TOKEN"])[1]) if i["ready"]}
+            return {i["url"] for i in self.instances() if i["ready"]}
 
         wait(what, lambda: ready() == {f"http://{instance}" for instance in instances})
 
@@ -199,8 +208,12 @@ def check_discovery(api):
     assert [proxy.complete(key) for key in (CLIENT_KEY, ENGINE_KEY, None)] == [200, 401, 401]
 
     set_status(b, "127.0.1.2", ready=False)
-    proxy.wait_for("a pod that is not ready is left out", first, decoder)
+    wait("a pod that is not ready stays listed", lambda: proxy.unready() == [f"http://{second}"])
+    Engine.prompted.clear()
+    assert [proxy.complete() for _ in range(10)] == [200] * 10
+    assert Engine.prompted == {"127.0.1.1", "127.0.1.3"}, f"requests went to {Engine.prompted}"
     set_status(b, "127.0.1.2")
+    wait("it is ready again", lambda: not proxy.unready())
     proxy.wait_for("it returns", first, second, decoder)
     run(f"kubectl label pod {b} --overwrite app.kubernetes.io/component=quarantine")
     proxy.wait_for("a relabelled pod is left out", first, decoder)

@@ -260,6 +260,7 @@ func (f *fleet) healthy() []*engine {
 }
 
 // byOffer returns the engines that take requests, grouped by their lists of models and adapters.
+// In each group, those that are most likely to answer come first.
 func (f *fleet) byOffer(ownKey bool) (groups [][]*engine) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -272,6 +273,10 @@ func (f *fleet) byOffer(ownKey bool) (groups [][]*engine) {
 		} else if usable {
 			groups[i] = append(groups[i], e)
 		}
+	}
+	now := time.Now()
+	for _, g := range groups {
+		slices.SortStableFunc(g, func(a, b *engine) int { return a.doubt(now) - b.doubt(now) })
 	}
 	return groups
 }
@@ -311,7 +316,7 @@ func (f *fleet) tokenSource(names modelNames, ownKey bool) (s tokenSource) {
 	defer f.mu.Unlock()
 	f.turn++
 	name := f.listedName(names)
-	unfit, listed := f.unfit(name), false
+	now, unfit, listed := time.Now(), f.unfit(name), false
 	for i := range f.engines {
 		e := f.engines[(f.turn+i)%len(f.engines)]
 		if usable := e.answers() && e.accepts(ownKey); !usable || len(e.ranks) == 0 || slices.Contains(unfit, e) {
@@ -319,7 +324,8 @@ func (f *fleet) tokenSource(names modelNames, ownKey bool) (s tokenSource) {
 		}
 		s.fed = s.fed || e.Events != 0 && e.role != policy.Decode
 		lists := e.offer.Lists(name) // an engine that does not list the name may answer 404
-		if s.rank == nil || lists && !listed || lists == listed && s.rank.instance.Suspect {
+		safer := s.rank != nil && lists == listed && e.doubt(now) < s.rank.engine.doubt(now)
+		if s.rank == nil || lists && !listed || safer {
 			s.rank, s.model, listed = e.ranks[0], e.offer.Model(), lists
 		}
 		if slices.Contains(e.offer.Adapters, name) {

@@ -126,8 +126,14 @@ func TestUnreadyPodIsTheLastResort(t *testing.T) {
 		r.do("POST", "/v1/rerank", "{}")
 	}
 	require.Empty(t, r.engines[0].requests())
+	tokenizer := func() string { return r.proxy.fleet.tokenSource(modelNames{"mock"}, false).rank.engine.URL }
+	for range 4 {
+		require.Equal(t, r.engines[1].URL, tokenizer())
+	}
+	require.Equal(t, r.engines[1].URL, r.proxy.fleet.byOffer(false)[0][0].URL, "it is asked for the models first")
 	r.proxy.fleet.drain(r.engines[1].URL, draining)
 	r.served(r.post(whole))
+	require.Equal(t, r.engines[0].URL, tokenizer())
 }
 
 func TestModelInfoInventsNothing(t *testing.T) {
