@@ -107,6 +107,9 @@ func (p *player) entry(b []byte) {
 	for len(c.b) > 0 && c.more() {
 		var x boardCall
 		c.call(&x)
+		if c.err != nil {
+			break
+		}
 		p.calls = append(p.calls, x)
 		if p.say != nil {
 			p.say("    "+x.describe(), x.String())
@@ -230,7 +233,7 @@ func (x *boardCall) String() string {
 func parseEffects(b []byte) (es []Effect, err error) {
 	c := &codec{b: b, dec: true}
 	for len(b) > 0 && c.more() {
-		if e, ok := c.get(effectTypes, "effect").(Effect); ok {
+		if e, ok := c.get(effectTypes, "effect").(Effect); ok && c.err == nil {
 			es = append(es, e)
 		}
 	}
