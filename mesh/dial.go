@@ -231,7 +231,7 @@ func (m *Mesh) endHandshake(p *Peer) {
 	m.mu.Unlock()
 	if never {
 		p.ended.Store(true)
-		p.base.Close()
+		_ = p.link.Close()
 		p.closeRemote()
 		p.release.Do(func() { m.seg.freeDeathWord(p.deathIndex) })
 	}

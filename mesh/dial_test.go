@@ -3,11 +3,13 @@ package mesh
 import (
 	"context"
 	"net"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/internal/transport/peernet"
 )
@@ -79,4 +81,32 @@ func TestHangUpDoesNotReplaceSharedMemoryWithTCP(t *testing.T) {
 	_, err = a.Connect(ctx, to.encode())
 	require.Error(t, err)
 	require.Nil(t, a.Peer(to.Nonce))
+}
+
+// closeNoter is a link that notes that it was closed.
+type closeNoter struct {
+	device.Link
+	closed *atomic.Bool
+}
+
+func (l closeNoter) Close() error {
+	l.closed.Store(true)
+	return l.Link.Close()
+}
+
+// A wrapper that stays open keeps the peer reachable, and with it the peer's memory.
+func TestAbandonedHandshakeClosesTheWrappedLink(t *testing.T) {
+	var closed atomic.Bool
+	ca, cb := testConfig(t, "a"), testConfig(t, "b")
+	ca.testHost, cb.testHost = 1, 2
+	cb.Wrap = func(l device.Link) device.Link { return closeNoter{l, &closed} }
+	a, b := open(t, ca, newRec()), open(t, cb, newRec())
+	to, err := ParseAddr(b.Addr())
+	require.NoError(t, err)
+	c, err := a.dialTCP(short(t), to)
+	require.NoError(t, err)
+	_, err = a.openHandshake(t.Context(), c, forLink, to.Nonce)
+	require.NoError(t, err)
+	require.NoError(t, c.Close())
+	require.Eventually(t, closed.Load, 30*time.Second, time.Millisecond)
 }
