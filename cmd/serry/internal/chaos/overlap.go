@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/mesh"
 )
 
@@ -52,7 +53,8 @@ func (r *runner) overlap(first, second int) error {
 
 // deadSegments counts the shared segments of dead processes that the ranks still map. It waits for the ranks to unmap them first.
 func (r *runner) deadSegments() (int, error) {
-	for until := time.Now().Add(r.scaled(hangLimit)); ; {
+	const unfinishedLink = 2 * peernet.HandshakeTime // how long a rank keeps the memory of a joiner that has not set up its link
+	for until := time.Now().Add(unfinishedLink + r.scaled(hangLimit)); ; {
 		owners := map[int]bool{}
 		for _, m := range r.w.Live {
 			if err := mappedOwners(m.Pid(), owners); err != nil {
