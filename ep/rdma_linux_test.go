@@ -69,7 +69,8 @@ func newHosts(t *testing.T, adapters ...rdma.Adapter) *hosts {
 			return err
 		}
 		defer e.Close()
-		cfg := pg.Config{Rank: r, Size: len(adapters), Store: store, Endpoint: e, Links: "auto", HeartbeatLimit: 10 * time.Hour}
+		cfg := pg.Config{Rank: r, Size: len(adapters), Store: store, Endpoint: e, Links: "auto"}
+		cfg.HeartbeatEvery, cfg.HeartbeatLimit = time.Hour, 10*time.Hour
 		cfg.Options = pg.Options{Mode: pg.Continue, Timeout: 5 * time.Minute}
 		w, err := pg.Join(ctx, cfg)
 		h.worlds[r] = w
