@@ -48,8 +48,22 @@ func (r *waitReporter) enter(w *Work, now time.Duration) {
 			r.quiet.Store(int64(now + serveGrace))
 		}
 	}
+	w = r.blocker(w)
 	r.epoch.Store(w.op.Ver.Epoch)
 	r.seq.Store(waitfor.Half(w.op.Seq, w.phase()))
+}
+
+// blocker returns the operation to report for a wait in w. That is the oldest one if w is still queued behind it. The
+// peers may have queued w too, and then all of them would seem to wait for each other.
+func (r *waitReporter) blocker(w *Work) *Work {
+	if r.queue.empty() {
+		return w
+	}
+	h := r.queue.head()
+	if h != w && h.exchange == nil && w.op.Seq > r.comm.Arrived() {
+		return h
+	}
+	return w
 }
 
 // leave undoes enter, if it was called.
@@ -79,6 +93,7 @@ func (r *waitReporter) show(w *Work, since, now time.Duration) {
 	if !r.proc.obs.card.On() {
 		return
 	}
+	w = r.blocker(w)
 	missing := r.comm.Missing(w.op.Ver.Epoch, w.op.Seq, w.phase())
 	r.meterSample(missing, since, now)
 	if now-since >= showFor && now-r.shownAt >= showFor {

@@ -176,3 +176,34 @@ func TestErrorsOfSubgroupsUseWorldRanks(t *testing.T) {
 	_, err := groups[2][1].Barrier(ctx)
 	require.ErrorContains(t, err, "lost rank 3 (group rank 1)")
 }
+
+// Ranks 0 and 1 wait for an operation that is queued behind others, which wait for rank 2. Neither has arrived at it,
+// but they do not wait for each other. Rank 3's timeout in another group makes the protocol follow their waits.
+func TestWaitForAQueuedOperationIsNoDeadlock(t *testing.T) {
+	ws := worlds(t, 4, Config{HeartbeatLimit: time.Minute, Options: Options{Timeout: time.Minute}})
+	ctx, barrier := within(t, time.Minute), &collectives.Call{Kind: collectives.Barrier}
+	all(t, ws, func(w *World) error {
+		queued, err := w.Sub(ctx, []int{0, 1, 2}, Options{Depth: 1, Timeout: time.Minute})
+		if err != nil {
+			return err
+		}
+		impatient, err := w.Sub(ctx, []int{0, 1, 3}, Options{Timeout: time.Second})
+		if err != nil {
+			return err
+		}
+		if w.Rank() == 2 {
+			time.Sleep(2 * time.Second)
+		}
+		var last *Work
+		for i := 0; queued != nil && i < 6 && err == nil; i++ {
+			last, err = queued.Start(barrier)
+		}
+		if last != nil {
+			_, err = last.Wait(ctx)
+		}
+		if impatient != nil && err == nil {
+			_, _ = impatient.Do(ctx, barrier) // on a busy machine, a rank may be late here
+		}
+		return err
+	})
+}
