@@ -11,6 +11,8 @@ import (
 	"strings"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/serry-project/serry/cmd/serry/internal/doctor/checks"
 	"github.com/serry-project/serry/device/rdma"
 	"github.com/serry-project/serry/transfer"
@@ -144,15 +146,26 @@ func (o outcome) ofDefaults(ports []rdma.Port, fix string) checks.Finding {
 	return f
 }
 
-// measure repeats a read in ever larger batches, until one is long enough to time. It returns the best speed in Gb/s.
-func measure(ctx context.Context, peer *transfer.Peer, read transfer.Request, enough time.Duration) (gbps float64, err error) {
-	for n, took := 1, time.Duration(0); took < enough && n <= 1024; n *= 2 {
+// measure reads the scratch region ever more often, until a round is long enough to time. It returns the best speed in
+// Gb/s. Each half of local has one read at a time, because the destinations of reads must not overlap.
+func measure(ctx context.Context, peer *transfer.Peer, scratch transfer.Key, local []byte, enough time.Duration) (gbps float64, err error) {
+	for n, took := 1, time.Duration(0); took < enough && n <= 512; n *= 2 {
 		start := time.Now()
-		if err := peer.Transfer(ctx, slices.Repeat([]transfer.Request{read}, n), transfer.BatchOptions{}); err != nil {
+		var readers errgroup.Group
+		for half := range slices.Chunk(local, scratchBytes) {
+			read := []transfer.Request{{Op: transfer.Read, Key: scratch, Local: half}}
+			readers.Go(func() (err error) {
+				for i := 0; i < n && err == nil; i++ {
+					err = peer.Transfer(ctx, read, transfer.BatchOptions{})
+				}
+				return err
+			})
+		}
+		if err := readers.Wait(); err != nil {
 			return 0, err
 		}
 		took = time.Since(start)
-		gbps = max(gbps, float64(8*n*len(read.Local))/float64(took))
+		gbps = max(gbps, float64(8*n*len(local))/float64(took))
 	}
 	return gbps, nil
 }
@@ -199,7 +212,7 @@ func exchange(ctx context.Context, cfg transfer.Config, address string, local me
 		return o, errors.New("the data came back changed: the path corrupts it, or another doctor uses the same listener")
 	}
 	o.verified = peer.Paths()
-	o.gbps, err = measure(ctx, peer, transfer.Request{Op: transfer.Read, Key: regions[at].Key, Local: received}, min(100*time.Millisecond, cfg.Timeout/8))
+	o.gbps, err = measure(ctx, peer, regions[at].Key, local.bytes, min(100*time.Millisecond, cfg.Timeout/8))
 	if err != nil {
 		return o, err
 	}
