@@ -137,7 +137,7 @@ func TestHostIsLost(t *testing.T) {
 // TestStoppedOnAnotherHost stops a rank that no lower one shares a host with until it is excluded, and continues it: it is
 // told that it was evicted, though nobody has a link to it any more. (Found by serry chaos --scenario pair --seed 5.)
 func TestStoppedOnAnotherHost(t *testing.T) {
-	w, _ := twoHosts(t, rankArgs{Links: "auto", Mode: pg.Continue, Seed: seedOf(t), Late: 500 * time.Millisecond})
+	w, _ := twoHosts(t, rankArgs{Links: "auto", Mode: pg.Continue, Seed: seedOf(t), Late: stretched(500 * time.Millisecond)})
 	for r := range founders {
 		w.start(r, nil)
 	}

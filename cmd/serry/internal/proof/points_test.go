@@ -150,10 +150,19 @@ func (d dying) run(t testing.TB, seed uint64) (fired bool, count map[string]int)
 	return fired, count
 }
 
+// stretched returns a timeout that allows for the race detector. With it, a healthy rank on a busy machine needs more
+// than a second to fill a large message.
+func stretched(timeout time.Duration) time.Duration {
+	if race.Enabled {
+		return 8 * timeout
+	}
+	return timeout
+}
+
 // runStopped stops the victim at the point until the others have gone on without it, and continues it: what it does then
 // changes nothing for them, and its next call says that it is out.
 func (d dying) runStopped(t testing.TB, seed uint64) (count map[string]int) {
-	w := d.stage.world(t, rankArgs{Mode: d.mode, Seed: seed, Late: time.Second})
+	w := d.stage.world(t, rankArgs{Mode: d.mode, Seed: seed, Late: stretched(time.Second)})
 	for r := range founders {
 		w.start(r, func(a *rankArgs) {
 			if r == d.victim {

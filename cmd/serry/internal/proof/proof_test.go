@@ -52,7 +52,7 @@ func newWorld(t testing.TB, args rankArgs) *world {
 	require.NoError(t, err)
 	t.Cleanup(func() {
 		if t.Failed() {
-			dir := t.ArtifactDir()
+			dir, _ := os.MkdirTemp("", "serry-proof-kept") // go test would remove a directory of t; Keep reports an error
 			t.Logf("the histories are in %s: %v", dir, w.Keep(dir))
 		}
 		w.Close()
