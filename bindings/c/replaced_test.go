@@ -3,6 +3,8 @@
 package main_test
 
 import (
+	"os"
+	"path/filepath"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -13,6 +15,18 @@ import (
 
 func TestExpertsExample(t *testing.T) {
 	require.Contains(t, harness.RepairAndReplace(t, program(t, "examples/experts.c")), "repairing")
+}
+
+// A handler without SA_ONSTACK overwrites a goroutine's stack, but only if the signal happens to hit one.
+func TestExamplesInstallHandlersOnTheSignalStack(t *testing.T) {
+	files, err := filepath.Glob("examples/*.c")
+	require.NoError(t, err)
+	require.NotEmpty(t, files)
+	for _, file := range files {
+		text, err := os.ReadFile(file)
+		require.NoError(t, err)
+		require.NotRegexp(t, `\bsignal\(`, string(text), "%s: use sigaction with SA_ONSTACK", file)
+	}
 }
 
 func TestReplacement(t *testing.T) {

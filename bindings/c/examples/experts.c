@@ -6,6 +6,7 @@
  * kill -9 one of the pids that it prints. The others repeat the step and restore the lost replicas.
  * A replacement then fetches its experts from them while they serve.
  * After SIGTERM, a rank hands its experts over and exits with 0. */
+#define _XOPEN_SOURCE 700
 #include <poll.h>
 #include <serry_elastic.h>
 #include <signal.h>
@@ -28,7 +29,7 @@ static void check(int code) {
 static volatile sig_atomic_t stopping;
 
 static void stop(int number) {
-  signal(number, stop); /* in strict ISO C, a handler lasts for one signal */
+  (void)number;
   stopping = 1;
 }
 
@@ -75,7 +76,8 @@ int main(void) {
   serry_joined joined = SERRY_INIT(serry_joined);
   serry_group world;
   check(serry_join(&config, 0, &world, &joined, &error));
-  signal(SIGTERM, stop);
+  /* Without SA_ONSTACK, the handler could run on a small stack of the library and overwrite memory. */
+  sigaction(SIGTERM, &(struct sigaction){.sa_handler = stop, .sa_flags = SA_ONSTACK | SA_RESTART}, NULL);
 
   serry_ep_config shape = SERRY_INIT(serry_ep_config);
   shape.experts = EXPERTS, shape.top_k = 2, shape.hidden = HIDDEN, shape.replicas = 2, shape.strict = 1;
