@@ -306,7 +306,7 @@ static void signals(void) {
     EXPECT(sigaction(sigs[i], NULL, &now) == 0);
     /* the library has taken nothing; what is ignored was so before the program, under nohup say */
     EXPECT(sigs[i] == SIGSEGV || now.sa_handler == SIG_DFL || now.sa_handler == SIG_IGN);
-    signal(sigs[i], note);
+    EXPECT(sigaction(sigs[i], &(struct sigaction){.sa_handler = note, .sa_flags = SA_ONSTACK | SA_RESTART}, NULL) == 0);
   }
   serry_group world = join();
   pthread_t thread;
