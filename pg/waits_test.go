@@ -207,3 +207,25 @@ func TestWaitForAQueuedOperationIsNoDeadlock(t *testing.T) {
 		return err
 	})
 }
+
+// Each rank queues operations in a group that the other never uses, which is a true deadlock.
+func TestDeadlockBehindQueuedOperationsIsFound(t *testing.T) {
+	ws, ctx := worlds(t, 2, Config{}), within(t, time.Minute)
+	errs := onAll(ws, func(w *World) (err error) {
+		var groups [2]*Group
+		for i := 0; i < len(groups) && err == nil; i++ {
+			groups[i], err = w.Sub(ctx, nil, Options{Depth: 1, Timeout: 2 * time.Second})
+		}
+		var last *Work
+		for i := 0; i < 6 && err == nil; i++ {
+			last, err = groups[w.Rank()].Start(&collectives.Call{Kind: collectives.Barrier})
+		}
+		if err == nil {
+			_, err = last.Wait(ctx)
+		}
+		return err
+	})
+	for _, err := range errs {
+		require.ErrorContains(t, err, "deadlock")
+	}
+}

@@ -76,7 +76,7 @@ int main(void) {
   serry_joined joined = SERRY_INIT(serry_joined);
   serry_group world;
   check(serry_join(&config, 0, &world, &joined, &error));
-  /* Without SA_ONSTACK, the handler could run on a small stack of the library and overwrite memory. */
+  /* Without SA_ONSTACK, the handler could overflow a goroutine's stack and corrupt memory. */
   sigaction(SIGTERM, &(struct sigaction){.sa_handler = stop, .sa_flags = SA_ONSTACK | SA_RESTART}, NULL);
 
   serry_ep_config shape = SERRY_INIT(serry_ep_config);

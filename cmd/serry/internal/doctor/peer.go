@@ -146,8 +146,8 @@ func (o outcome) ofDefaults(ports []rdma.Port, fix string) checks.Finding {
 	return f
 }
 
-// measure reads the scratch region ever more often, until a round is long enough to time. It returns the best speed in
-// Gb/s. Each half of local has one read at a time, because the destinations of reads must not overlap.
+// measure doubles the number of reads in each round, until a round is long enough to time. It returns the best speed
+// in Gb/s. Each half of local has one read at a time, because the destinations of reads must not overlap.
 func measure(ctx context.Context, peer *transfer.Peer, scratch transfer.Key, local []byte, enough time.Duration) (gbps float64, err error) {
 	for n, took := 1, time.Duration(0); took < enough && n <= 512; n *= 2 {
 		start := time.Now()

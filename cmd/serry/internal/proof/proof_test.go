@@ -52,7 +52,8 @@ func newWorld(t testing.TB, args rankArgs) *world {
 	require.NoError(t, err)
 	t.Cleanup(func() {
 		if t.Failed() {
-			dir, _ := os.MkdirTemp("", "serry-proof-kept") // go test would remove a directory of t; Keep reports an error
+			// go test removes t.TempDir and t.ArtifactDir when it ends. If MkdirTemp fails, so does Keep.
+			dir, _ := os.MkdirTemp("", "serry-proof-kept")
 			t.Logf("the histories are in %s: %v", dir, w.Keep(dir))
 		}
 		w.Close()
