@@ -93,7 +93,7 @@ func newLeader(ctx context.Context, cfg *Config, e *peernet.Endpoint, channel pe
 	l.ctx, l.cancel = context.WithCancel(context.Background())
 	channel.Name = "the store's master"
 	channel.Streams = map[peernet.Kind]func(*peernet.Stream){protocol.StreamCalls: l.serveCalls, protocol.StreamOwner: l.serveOwner}
-	if l.channel, err = e.OpenChannel(channel); err != nil {
+	if l.channel, err = e.OpenChannel(protocol.WithLease(channel, j.Lease())); err != nil {
 		l.cancel()
 		l.catalog.Close()
 		return nil, err

@@ -45,16 +45,23 @@ func NewElection(client *etcdclient.Client, cluster string) *Election {
 // Cluster returns the name of the cluster.
 func (e *Election) Cluster() string { return e.cluster }
 
-// Leader returns the address of the master that leads.
-func (e *Election) Leader(ctx context.Context) (string, error) {
+// Leader identifies a term of leadership. The address alone does not: etcd names a dead leader until its lease
+// ends, and meanwhile the master of another pool can get that address.
+type Leader struct {
+	Address string
+	Lease   int64 // 0 without etcd
+}
+
+// Leader returns the master that leads.
+func (e *Election) Leader(ctx context.Context) (Leader, error) {
 	r, err := e.client.Get(ctx, e.leader)
 	if err != nil {
-		return "", fmt.Errorf("cannot ask etcd for the leader: %w", err)
+		return Leader{}, fmt.Errorf("cannot ask etcd for the leader: %w", err)
 	}
 	if len(r.Kvs) == 0 {
-		return "", fmt.Errorf("%w %q; start one with the same etcd and cluster", ErrNoLeader, e.cluster)
+		return Leader{}, fmt.Errorf("%w %q; start one with the same etcd and cluster", ErrNoLeader, e.cluster)
 	}
-	return string(r.Kvs[0].Value), nil
+	return Leader{string(r.Kvs[0].Value), r.Kvs[0].Lease}, nil
 }
 
 // Used reports whether a master leads the cluster or has left records of it.

@@ -27,14 +27,17 @@ type Journal interface {
 	Valid() bool
 	// Lost returns a channel that is closed when another master may have become the leader.
 	Lost() <-chan struct{}
+	// Lease returns the etcd lease under which the master leads, or 0 without etcd.
+	Lease() int64
 	Close() error
 }
 
-// exclusive implements Valid and Lost for a master without standbys, which never loses its leadership.
+// exclusive implements Valid, Lost and Lease for a master without standbys, which never loses its leadership.
 type exclusive struct{}
 
 func (exclusive) Valid() bool           { return true }
 func (exclusive) Lost() <-chan struct{} { return nil }
+func (exclusive) Lease() int64          { return 0 }
 
 // None returns a journal that keeps nothing.
 func None() Journal { return none{} }

@@ -99,6 +99,7 @@ func (t *term) keepAlive(ctx context.Context, etcd *clientv3.Client) (seconds in
 
 func (t *term) Valid() bool           { return host.Nanotime() < t.validUntil.Load() }
 func (t *term) Lost() <-chan struct{} { return t.lost }
+func (t *term) Lease() int64          { return int64(t.lease) }
 
 func (t *term) Load(ctx context.Context) (map[string][]byte, error) {
 	records := map[string][]byte{}

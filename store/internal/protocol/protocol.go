@@ -8,8 +8,10 @@ package protocol
 import (
 	"crypto/rand"
 	"crypto/tls"
+	"encoding/binary"
 	"encoding/hex"
 	"fmt"
+	"slices"
 
 	"github.com/serry-project/serry/internal/base/keyfile"
 	"github.com/serry-project/serry/internal/transport/peernet"
@@ -32,8 +34,10 @@ const (
 	MinorPins Minor = 3
 	// MinorPrompts adds NamePrompt.
 	MinorPrompts Minor = 4
+	// MinorLease adds a master's etcd lease to its handshake.
+	MinorLease Minor = 5
 
-	latestMinor = MinorPrompts
+	latestMinor = MinorLease
 )
 
 // MinorOf returns the Minor that the peer of a stream has announced.
@@ -77,6 +81,23 @@ func Channel(secret keyfile.Secret, certificates *tls.Config) peernet.ChannelCon
 	return peernet.ChannelConfig{
 		ID: [16]byte([]byte("serry store     ")), Info: []byte{Version, byte(latestMinor)}, Secret: secret, TLS: certificates,
 	}
+}
+
+// WithLease returns a master's channel settings, which announce the etcd lease under which it leads. A master
+// without etcd announces 0.
+func WithLease(channel peernet.ChannelConfig, lease int64) peernet.ChannelConfig {
+	channel.Info = binary.LittleEndian.AppendUint64(slices.Clone(channel.Info), uint64(lease))
+	return channel
+}
+
+// LeadsUnder reports whether the master of a stream has announced this lease. A master of an older release
+// announces none, and is trusted.
+func LeadsUnder(s *peernet.Stream, lease int64) bool {
+	if MinorOf(s) < MinorLease {
+		return true
+	}
+	announced := s.Info[2:]
+	return len(announced) >= 8 && int64(binary.LittleEndian.Uint64(announced)) == lease
 }
 
 // CheckVersion returns an error unless the other side of a stream speaks this version.

@@ -6,6 +6,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/serry-project/serry/internal/base/codec"
+	"github.com/serry-project/serry/internal/base/keyfile"
+	"github.com/serry-project/serry/internal/transport/peernet"
 	"github.com/serry-project/serry/store/info"
 )
 
@@ -74,4 +76,18 @@ func FuzzRangeChecks(f *testing.F) {
 			}
 		}
 	})
+}
+
+func TestLeadsUnder(t *testing.T) {
+	client := Channel(keyfile.Secret{}, nil)
+	info := WithLease(client, 7).Info
+	leads := func(info []byte, lease int64) bool { return LeadsUnder(&peernet.Stream{Info: info}, lease) }
+	require.True(t, leads(info, 7))
+	require.False(t, leads(info, 8))
+	require.False(t, leads(WithLease(client, 0).Info, 7), "a master without etcd")
+	for n := len(client.Info); n < len(info); n++ {
+		require.False(t, leads(info[:n], 7), "cut after %d bytes", n)
+	}
+	require.True(t, leads(append(info, 1, 2), 7), "a later release")
+	require.True(t, leads([]byte{Version, byte(MinorPrompts)}, 7), "an older release")
 }

@@ -187,7 +187,7 @@ func (c *Call) fail(err error) error {
 	case c.session.ctx.Err() != nil:
 		err = context.Cause(c.session.ctx)
 	}
-	return fmt.Errorf("%w at %s: %w", protocol.ErrUnavailable, c.session.address, err)
+	return fmt.Errorf("%w at %s: %w", protocol.ErrUnavailable, c.session.leader.Address, err)
 }
 
 // Complete returns an error unless the results were well-formed and have all been read.

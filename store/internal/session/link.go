@@ -72,11 +72,11 @@ func (l *Link) run() {
 		l.mu.Unlock()
 		if err == nil {
 			if lost {
-				l.cfg.Log.Warn("connected to the store's master again", "master", s.address)
+				l.cfg.Log.Warn("connected to the store's master again", "master", s.leader.Address)
 			}
 			failures, lost, err = 0, true, s.run(l.ctx)
 			if l.ctx.Err() == nil {
-				l.cfg.Log.Warn("lost the store's master; reconnecting", "master", s.address, "reason", err)
+				l.cfg.Log.Warn("lost the store's master; reconnecting", "master", s.leader.Address, "reason", err)
 			}
 		}
 		if !pause(l.ctx, retryTime*time.Duration(min(1+failures/20, 10))) {
@@ -88,15 +88,15 @@ func (l *Link) run() {
 func (l *Link) connect() (*Session, error) {
 	ctx, cancel := context.WithTimeout(l.ctx, connectTime)
 	defer cancel()
-	address, err := l.cfg.Locator.find(ctx)
+	leader, err := l.cfg.Locator.find(ctx)
 	if err != nil {
 		return nil, err
 	}
-	peer, err := l.cfg.Channel.Connect(ctx, address)
+	peer, err := l.cfg.Channel.Connect(ctx, leader.Address)
 	if err != nil {
 		return nil, err
 	}
-	s := newSession(&l.cfg, address, peer, &l.heard)
+	s := newSession(&l.cfg, leader, peer, &l.heard)
 	if err := s.hello(ctx); err != nil {
 		s.close(err)
 		return nil, err

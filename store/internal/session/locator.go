@@ -59,17 +59,17 @@ func NewLocator(master, cluster, fallback string) (*Locator, error) {
 	return l, nil
 }
 
-func (l *Locator) find(ctx context.Context) (string, error) {
+func (l *Locator) find(ctx context.Context) (journal.Leader, error) {
 	if l.etcd == nil {
-		return l.address, nil
+		return journal.Leader{Address: l.address}, nil
 	}
 	for i := 0; l.election.Load() == nil; i++ {
 		if i == len(l.candidates) {
-			return "", fmt.Errorf("%w %q or %q; start one with the same etcd, or name its cluster",
+			return journal.Leader{}, fmt.Errorf("%w %q or %q; start one with the same etcd, or name its cluster",
 				journal.ErrNoLeader, l.candidates[0].Cluster(), l.candidates[1].Cluster())
 		}
 		if used, err := l.candidates[i].Used(ctx); err != nil {
-			return "", err
+			return journal.Leader{}, err
 		} else if used {
 			l.election.CompareAndSwap(nil, l.candidates[i])
 		}
@@ -114,16 +114,16 @@ func (l *Locator) Listen(ctx context.Context, deadline time.Time, listen []strin
 }
 
 func (l *Locator) localHost(ctx context.Context, channel peernet.ChannelConfig) (string, error) {
-	address, err := l.find(ctx)
+	leader, err := l.find(ctx)
 	if err != nil {
 		return "", err
 	}
-	local, err := localaddr.To(address)
+	local, err := localaddr.To(leader.Address)
 	if err != nil || !local.IsLoopback() {
 		return local.String(), err
 	}
 	// A master on this host may have clients on others, if it listens beyond loopback.
-	conn, err := peernet.Dial(ctx, "tcp", address)
+	conn, err := peernet.Dial(ctx, "tcp", leader.Address)
 	if err != nil {
 		return "", err
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/serry-project/serry/device/host"
 	"github.com/serry-project/serry/internal/base/bug"
 	"github.com/serry-project/serry/internal/transport/peernet"
+	"github.com/serry-project/serry/store/internal/journal"
 	"github.com/serry-project/serry/store/internal/mover"
 	"github.com/serry-project/serry/store/internal/protocol"
 	"github.com/serry-project/serry/store/internal/rpc"
@@ -24,15 +25,15 @@ const (
 
 // Session is a client's registration with one master process. Its leases and puts end with it. It is safe for concurrent use.
 type Session struct {
-	cfg     *Config
-	address string
-	peer    *peernet.Peer
-	id      uint64
-	ttl     time.Duration
-	evicts  bool
-	minor   atomic.Uint32 // the master's protocol.Minor
-	ctx     context.Context
-	cancel  context.CancelCauseFunc
+	cfg    *Config
+	leader journal.Leader
+	peer   *peernet.Peer
+	id     uint64
+	ttl    time.Duration
+	evicts bool
+	minor  atomic.Uint32 // the master's protocol.Minor
+	ctx    context.Context
+	cancel context.CancelCauseFunc
 
 	heartbeatCall *Call         // the connection that opened the session, and carries its heartbeats
 	validUntil    atomic.Int64  // the host.Nanotime until which the master is certain to keep the leases
@@ -45,8 +46,8 @@ type Session struct {
 	targets map[uint32]*mover.Target // nil after close
 }
 
-func newSession(cfg *Config, address string, peer *peernet.Peer, heard *atomic.Int64) *Session {
-	s := &Session{cfg: cfg, address: address, peer: peer, heard: heard, targets: map[uint32]*mover.Target{}}
+func newSession(cfg *Config, leader journal.Leader, peer *peernet.Peer, heard *atomic.Int64) *Session {
+	s := &Session{cfg: cfg, leader: leader, peer: peer, heard: heard, targets: map[uint32]*mover.Target{}}
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
 	s.holds.init()
 	return s
@@ -149,8 +150,8 @@ func (s *Session) watch(ctx context.Context) {
 func (s *Session) checkLeader(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, leaderPeriod)
 	defer cancel()
-	if address, err := s.cfg.Locator.find(ctx); err == nil && address != s.address {
-		s.end(fmt.Errorf("the master at %s leads now", address))
+	if leader, err := s.cfg.Locator.find(ctx); err == nil && leader != s.leader {
+		s.end(fmt.Errorf("the master at %s leads now", leader.Address))
 	}
 }
 
@@ -193,10 +194,10 @@ func (s *Session) Valid() bool { return host.Nanotime() < s.validUntil.Load() }
 func (s *Session) Open(ctx context.Context, kind peernet.Kind) (*rpc.Conn, error) {
 	stream, err := s.peer.OpenStream(ctx, kind)
 	if err != nil {
-		return nil, fmt.Errorf("%w at %s: %w", protocol.ErrUnavailable, s.address, err)
+		return nil, fmt.Errorf("%w at %s: %w", protocol.ErrUnavailable, s.leader.Address, err)
 	}
 	conn := rpc.NewConn(stream.Conn)
-	if err := protocol.CheckVersion(stream); err != nil {
+	if err := s.checkMaster(stream); err != nil {
 		_ = conn.Close()
 		return nil, err
 	}
@@ -207,9 +208,19 @@ func (s *Session) Open(ctx context.Context, kind peernet.Kind) (*rpc.Conn, error
 	}
 	if err := accept(stream); err != nil {
 		conn.Free()
-		return nil, fmt.Errorf("%w at %s: %w", protocol.ErrUnavailable, s.address, err)
+		return nil, fmt.Errorf("%w at %s: %w", protocol.ErrUnavailable, s.leader.Address, err)
 	}
 	return conn, nil
+}
+
+// checkMaster returns an error unless a stream leads to the master that the locator has found, and that master
+// speaks this version.
+func (s *Session) checkMaster(stream *peernet.Stream) error {
+	if s.leader.Lease != 0 && !protocol.LeadsUnder(stream, s.leader.Lease) {
+		return fmt.Errorf("etcd names %s as the leader, but another master runs there; "+
+			"a standby takes over when the leader's lease has ended", s.leader.Address)
+	}
+	return protocol.CheckVersion(stream)
 }
 
 // Target returns the segment that a Location's number refers to. It asks the master the first time, and caches the answer.
