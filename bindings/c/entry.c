@@ -29,6 +29,9 @@ static int forked(serry_error *error) {
     return code;                                \
   } while (0)
 
+/* SET_UP is GO for the calls that open or make something. They are rare enough for a system call for each signal. */
+#define SET_UP(call) GO((protect_stacks(), (call)))
+
 int serry_run(serry_group group, const serry_call *call, serry_result *result, serry_error *error) {
   GO(goRun(group, call, result, error));
 }
@@ -50,7 +53,7 @@ void serry_work_free(serry_work work) {
 }
 
 int serry_join(const serry_config *config, int64_t timeout, serry_group *world, serry_joined *joined, serry_error *error) {
-  GO(goJoin(config, timeout, world, joined, error));
+  SET_UP(goJoin(config, timeout, world, joined, error));
 }
 
 size_t serry_attached(serry_group world, void *to, size_t capacity) { return is_forked() ? 0 : goAttached(world, to, capacity); }
@@ -74,7 +77,7 @@ int serry_leave(serry_group world, int64_t timeout, serry_error *error) { GO(goL
 
 int serry_group_new(serry_group parent, const int32_t *ranks, uint32_t count, const serry_group_config *config, serry_group *group,
                     serry_error *error) {
-  GO(goGroupNew(parent, ranks, count, config, group, error));
+  SET_UP(goGroupNew(parent, ranks, count, config, group, error));
 }
 
 int serry_groups(serry_group world, serry_group *groups, uint32_t capacity, uint32_t *count, serry_error *error) {
@@ -102,11 +105,11 @@ int serry_next_event(serry_group world, int64_t timeout, serry_event *event, ser
 uint64_t serry_ep_slot_bytes(const serry_ep_config *config, uint32_t ranks) { return is_forked() ? 0 : goEPSlotBytes(config, ranks); }
 
 int serry_ep_open(serry_group group, const serry_ep_config *config, serry_ep *ep, serry_error *error) {
-  GO(goEPOpen(group, config, ep, error));
+  SET_UP(goEPOpen(group, config, ep, error));
 }
 
 int serry_ep_new(serry_group group, const serry_ep_config *config, serry_ep *ep, serry_error *error) {
-  GO(goEPNew(group, config, ep, error));
+  SET_UP(goEPNew(group, config, ep, error));
 }
 
 int serry_ep_derive(serry_ep ep, const serry_ep_config *config, serry_ep *derived, serry_error *error) {
@@ -159,7 +162,7 @@ int serry_ep_attach(serry_ep ep, const void *state, uint32_t bytes, serry_error 
 int serry_ep_attached(serry_ep ep, void *state, uint32_t *bytes, serry_error *error) { GO(goEPAttached(ep, state, bytes, error)); }
 
 int serry_elastic_new(serry_ep ep, const serry_elastic_config *config, serry_elastic *elastic, serry_error *error) {
-  GO(goElasticNew(ep, config, elastic, error));
+  SET_UP(goElasticNew(ep, config, elastic, error));
 }
 
 int serry_elastic_sync(serry_elastic elastic, serry_elastic_status *status, serry_error *error) {
@@ -265,7 +268,7 @@ void serry_ep_release(serry_ep_step step) {
 }
 
 int serry_engine_open(const serry_engine_config *config, int64_t timeout, serry_engine *engine, serry_error *error) {
-  GO(goEngineOpen(config, timeout, engine, error));
+  SET_UP(goEngineOpen(config, timeout, engine, error));
 }
 
 int serry_engine_describe(serry_engine engine, serry_engine_info *info, serry_error *error) {
@@ -328,7 +331,7 @@ int serry_engine_notification(serry_engine engine, int64_t timeout, serry_notifi
   GO(goEngineNotification(engine, timeout, notification, error));
 }
 
-int serry_kv_open(const serry_kv_config *config, serry_kv *kv, serry_error *error) { GO(goKVOpen(config, kv, error)); }
+int serry_kv_open(const serry_kv_config *config, serry_kv *kv, serry_error *error) { SET_UP(goKVOpen(config, kv, error)); }
 
 int serry_kv_describe(serry_kv kv, serry_kv_info *info, serry_error *error) { GO(goKVDescribe(kv, info, error)); }
 
@@ -388,7 +391,7 @@ void serry_set_interrupt(int (*check)(void)) {
 }
 
 int serry_weights_open(serry_engine engine, const serry_weights_config *config, serry_weights *weights, serry_error *error) {
-  GO(goWeightsOpen(engine, config, weights, error));
+  SET_UP(goWeightsOpen(engine, config, weights, error));
 }
 
 int serry_weights_close(serry_weights weights, serry_error *error) { GO(goWeightsClose(weights, error)); }

@@ -76,6 +76,28 @@ static void keep_sigpipe(void) {
   sigaction(SIGPIPE, &now, NULL);
 }
 
+/* These come from the program's own code, on its own stack. A crash handler may need more than the 32 KiB of Go's
+ * signal stack. */
+static const int crashes[] = {SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGSEGV, SIGSYS, SIGTRAP};
+
+static int lacks_stack(const struct sigaction *a) {
+  return a->sa_handler != SIG_DFL && a->sa_handler != SIG_IGN && !(a->sa_flags & SA_ONSTACK);
+}
+
+void protect_stacks(void) {
+  sigset_t skipped;
+  sigemptyset(&skipped);
+  for (size_t i = 0; i < sizeof crashes / sizeof *crashes; i++) sigaddset(&skipped, crashes[i]);
+  for (int sig = 1; sig < NSIG; sig++) {
+    struct sigaction found, replaced;
+    if (sigismember(&skipped, sig) || sigaction(sig, NULL, &found) || !lacks_stack(&found)) continue;
+    found.sa_flags |= SA_ONSTACK;
+    if (sigaction(sig, &found, &replaced) || replaced.sa_handler == found.sa_handler) continue;
+    replaced.sa_flags |= SA_ONSTACK; /* another thread has changed the handler meanwhile, so put its choice back */
+    sigaction(sig, &replaced, NULL);
+  }
+}
+
 /* ---- threads ---- */
 
 /* The first call into Go after a pause wakes the runtime's monitor, which then sleeps 20 microseconds at a time, fifty times over, and

@@ -10,6 +10,10 @@ static inline int is_forked(void) { return !*own; }
 /* outlive_output: the program goes on when nobody reads its output any more. */
 void outlive_output(void);
 
+/* protect_stacks adds SA_ONSTACK to the program's signal handlers. Without it, a handler can overflow the stack of a
+ * goroutine. The Go runtime adds it only to the handlers that exist when the library is loaded. */
+void protect_stacks(void);
+
 /* A program may have its threads round otherwise or flush subnormals to zero (-ffast-math does, and torch.set_flush_denormal).
  * Sums would then have other bits than those of other ranks: so a call has the usual mode, and gives back what it found. */
 #if defined(__x86_64__)

@@ -17,6 +17,7 @@ static int refused(void) {
 }
 
 int serry_mooncake_open(const char *name, const char *metadata, const char *protocol, const char *devices, uint64_t *engine, int *port) {
+  protect_stacks();
   return refused() ? -1 : goMooncakeOpen(name, metadata, protocol, devices, engine, port);
 }
 
@@ -86,7 +87,10 @@ int serry_mooncake_tasks_status(uint64_t engine, uint64_t batch, int all, size_t
 
 int serry_mooncake_tasks_free(uint64_t engine, uint64_t batch) { return refused() ? -1 : goMooncakeTasksFree(engine, batch); }
 
-int64_t serry_mooncake_store_open(const char *config, uint64_t engine) { return refused() ? -1 : goMooncakeStoreOpen(config, engine); }
+int64_t serry_mooncake_store_open(const char *config, uint64_t engine) {
+  protect_stacks();
+  return refused() ? -1 : goMooncakeStoreOpen(config, engine);
+}
 
 int serry_mooncake_store_close(uint64_t store) { return is_forked() ? 0 : goMooncakeStoreClose(store); }
 

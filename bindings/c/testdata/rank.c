@@ -288,6 +288,12 @@ static void forks(void) {
 static volatile sig_atomic_t seen[65];
 static void note(int sig) { seen[sig]++; }
 
+static int flags_of(int sig) {
+  struct sigaction now;
+  EXPECT(sigaction(sig, NULL, &now) == 0 && now.sa_handler == note);
+  return now.sa_flags & (SA_NODEFER | SA_ONSTACK | SA_RESTART);
+}
+
 static int enough;
 
 static void *operate(void *arg) {
@@ -308,7 +314,15 @@ static void signals(void) {
     EXPECT(sigs[i] == SIGSEGV || now.sa_handler == SIG_DFL || now.sa_handler == SIG_IGN);
     EXPECT(sigaction(sigs[i], &(struct sigaction){.sa_handler = note, .sa_flags = SA_ONSTACK | SA_RESTART}, NULL) == 0);
   }
+  /* Handlers without SA_ONSTACK get that flag and keep all else, whether they come before the join or after it. */
+  const struct sigaction plain = {.sa_handler = note, .sa_flags = SA_NODEFER};
+  EXPECT(sigaction(SIGUSR1, &plain, NULL) == 0 && sigaction(SIGILL, &plain, NULL) == 0);
   serry_group world = join();
+  EXPECT(flags_of(SIGUSR1) == (SA_NODEFER | SA_ONSTACK) && flags_of(SIGILL) == SA_NODEFER);
+  EXPECT(sigaction(SIGTERM, &plain, NULL) == 0);
+  serry_group alone;
+  OK(serry_group_new(world, &(int32_t){0}, 1, NULL, &alone, &error));
+  EXPECT(flags_of(SIGTERM) == (SA_NODEFER | SA_ONSTACK));
   pthread_t thread;
   EXPECT(pthread_create(&thread, NULL, operate, &world) == 0);
   for (size_t i = 0; i < sizeof sigs / sizeof *sigs; i++) { /* to a thread in C, and to one that may be in Go */
