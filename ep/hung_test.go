@@ -388,3 +388,50 @@ func TestCloseBesideALateResult(t *testing.T) {
 		})
 	})
 }
+
+// Ranks 0 and 1 wait for their last dispatch, which is behind others that wait for rank 2. Rank 3's timeout in
+// another group makes the protocol follow their waits.
+func TestWaitForALaterDispatchIsNoDeadlock(t *testing.T) {
+	long.Slow(t)
+	bothLinks(t, func(t *testing.T, pc pg.Config) {
+		pc.HeartbeatLimit = time.Minute
+		onRanks(t, 4, pc, func(ctx context.Context, w *pg.World) error {
+			g := must(w.Sub(ctx, []int{0, 1, 2}, pg.Options{Timeout: time.Minute}))
+			impatient := must(w.Sub(ctx, []int{0, 1, 3}, pg.Options{Timeout: time.Second}))
+			if g != nil {
+				buf := must(New(ctx, g, small(t, 3, 1, Rerun)))
+				if w.Rank() == 2 {
+					time.Sleep(3 * time.Second)
+				}
+				if err := receiveLastFirst(ctx, buf); err != nil {
+					return err
+				}
+			}
+			if impatient != nil {
+				_, _ = impatient.Barrier(ctx) // on a busy machine, a rank may be late here
+			}
+			return nil
+		})
+	})
+}
+
+// receiveLastFirst starts as many steps as may be in flight, waits for the last dispatch, and then finishes all.
+func receiveLastFirst(ctx context.Context, buf *Buffer) error {
+	b := randomBatch(1, uint64(buf.rank), 0, &buf.cfg, 4)
+	var steps []Handle
+	for range buf.limits.depth {
+		steps = append(steps, must(buf.StartDispatchBatch(ctx, batchOf(buf, b))))
+	}
+	if err := steps[len(steps)-1].Recv(ctx); err != nil {
+		return err
+	}
+	for _, h := range steps {
+		if err := h.Recv(ctx); err != nil {
+			return err
+		}
+		if _, err := finish(ctx, buf, h, b, nil); err != nil {
+			return err
+		}
+	}
+	return nil
+}
