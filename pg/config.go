@@ -12,6 +12,7 @@ import (
 	"github.com/serry-project/serry/device"
 	"github.com/serry-project/serry/endpoint"
 	"github.com/serry-project/serry/fault"
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/pg/internal/bootstrap"
 	"github.com/serry-project/serry/pg/internal/flight"
 	"github.com/serry-project/serry/rendezvous"
@@ -197,7 +198,7 @@ func (c *Config) setDefaults() error {
 		c.HeartbeatLimit = time.Second
 	}
 	if c.HeartbeatEvery == 0 {
-		c.HeartbeatEvery = min(c.HeartbeatLimit/10, 5*time.Second)
+		c.HeartbeatEvery = knob.DefaultHeartbeat(c.HeartbeatLimit)
 	}
 	c.QuorumTimeout = min(max(cmp.Or(c.QuorumTimeout, 30*time.Second), time.Millisecond), 24*time.Hour)
 	if c.Operations == 0 {

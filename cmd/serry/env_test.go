@@ -34,8 +34,10 @@ func TestEnv(t *testing.T) {
 	require.Contains(t, out.String(), "TORCHELASTIC_RUN_ID ", "which who has no launcher sets")
 	require.NotContains(t, out.String(), "WORLD_SIZE ")
 	t.Setenv("SERRY_LOG", "info")
+	t.Setenv("SERRY_HEARTBEAT_LIMIT", "20s")
 	out.Reset()
 	require.Zero(t, run([]string{"env", "--all"}, &out, &out), &out)
+	require.Contains(t, out.String(), "SERRY_HEARTBEAT=2s (default)\n")
 	require.Contains(t, out.String(), "\nSERRY_LOG=info (set)\n")
 	require.Contains(t, out.String(), "WORLD_SIZE ")
 }

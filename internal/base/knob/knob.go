@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/serry-project/serry/internal/base/redact"
 )
@@ -135,9 +136,18 @@ func List() []Setting {
 	all := make([]Setting, len(table))
 	for i, k := range table {
 		all[i] = k.setting()
+		if k != Heartbeat || all[i].From != "" {
+			continue
+		}
+		if limit, err := HeartbeatLimit.Get(); err == nil {
+			all[i].Value = DefaultHeartbeat(limit).String()
+		}
 	}
 	return all
 }
+
+// DefaultHeartbeat returns the interval between heartbeats for a limit, which applies unless SERRY_HEARTBEAT is set.
+func DefaultHeartbeat(limit time.Duration) time.Duration { return min(limit/10, 5*time.Second) }
 
 // Check returns an error for each SERRY_ variable that cannot be used, alone or with the others. Variables that belong to other
 // programs are checked only by the code that needs them.
