@@ -39,13 +39,12 @@ func TestAnotherMasterAtADeadLeadersAddressIsRefused(t *testing.T) {
 			c := open(t, store.Config{Master: url, Cluster: cluster, Memory: mib, Timeout: patience})
 			put(t, c, "key", 100, hard)
 
-			// The test renews the lease, so that the dead leader's address stays in etcd on a slow machine too.
-			key, err := admin.Get(ctx, "serry/store/"+cluster+"/leader")
-			require.NoError(t, err)
-			lease := clientv3.LeaseID(key.Kvs[0].Lease)
-			_, err = admin.KeepAlive(t.Context(), lease)
-			require.NoError(t, err)
+			// A longer lease keeps the dead leader's address in etcd on a slow machine too.
 			first.kill()
+			lease, err := admin.Grant(ctx, 3600)
+			require.NoError(t, err)
+			_, err = admin.Put(ctx, "serry/store/"+cluster+"/leader", first.address, clientv3.WithLease(lease.ID))
+			require.NoError(t, err)
 			other.Listen = first.address
 			startMaster(t, other)
 			stranger := open(t, store.Config{Master: first.address, Memory: mib, Timeout: patience})
@@ -56,7 +55,7 @@ func TestAnotherMasterAtADeadLeadersAddressIsRefused(t *testing.T) {
 			_, err = c.Get(soon, "key")
 			require.ErrorIs(t, err, store.ErrUnavailable)
 
-			_, err = admin.Revoke(ctx, lease)
+			_, err = admin.Revoke(ctx, lease.ID)
 			require.NoError(t, err)
 			startMaster(t, cfg)
 			holds(t, c, "key", value("key", 100))
