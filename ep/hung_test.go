@@ -247,9 +247,10 @@ func (c cluster) hangAfter(t *testing.T, name string) {
 		for _, call := range all[slices.IndexFunc(all, func(s script) bool { return slices.ContainsFunc(s, named) })] {
 			err := call.do()
 			timedOut := call.name == "Wait for messages" && errors.Is(err, context.DeadlineExceeded)
-			if timedOut || errors.As(err, new(*pg.RankLost)) { // the timeout of a message evicts nobody
+			// The timeout of a message evicts nobody. On a busy machine the rank that is to hang meets it too.
+			if errors.As(err, new(*pg.RankLost)) {
 				break
-			} else if err != nil {
+			} else if err != nil && !timedOut {
 				return fmt.Errorf("%s: %w", call.name, err)
 			}
 			if named(call) && w.Rank() == hungRank {
