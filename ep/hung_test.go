@@ -11,6 +11,7 @@ import (
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/internal/base/dtype"
+	"github.com/serry-project/serry/internal/base/race"
 	"github.com/serry-project/serry/internal/observe/status/probe"
 	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg"
@@ -241,8 +242,12 @@ func TestHungCallerIsEvicted(t *testing.T) {
 }
 
 func (c cluster) hangAfter(t *testing.T, name string) {
+	timeout := 3 * time.Second
+	if race.Enabled && long.Enabled { // the large messages of the long run then delay healthy ranks by seconds
+		timeout *= 4
+	}
 	c.run(t, hungConfig, func(ctx context.Context, w *pg.World, buf *Buffer) error {
-		all, finish := scripts(ctx, w, buf, 3*time.Second)
+		all, finish := scripts(ctx, w, buf, timeout)
 		named := func(call scriptCall) bool { return call.name == name }
 		for _, call := range all[slices.IndexFunc(all, func(s script) bool { return slices.ContainsFunc(s, named) })] {
 			err := call.do()
