@@ -2,11 +2,11 @@ package model
 
 import (
 	"crypto/sha256"
+	"encoding/hex"
 	"os"
 	"os/exec"
 	"path"
 	"path/filepath"
-	"runtime"
 	"strings"
 	"testing"
 
@@ -33,21 +33,19 @@ func TestCorpus(t *testing.T) {
 	require.Greater(t, len(train), 5*len(held))
 	require.NotEmpty(t, held)
 
-	// The same Go release gives the sample that Python took.
-	ref := openReference(t)
-	if ref.Metadata["go"] != runtime.Version() {
-		t.Skipf("the reference is of %s, this is %s", ref.Metadata["go"], runtime.Version())
-	}
-	want, err := ref.Bytes("sample", -1)
+	// The training script takes the same sample from the same Go tree.
+	const script = `import data
+for piece in data.sample(data.corpus()[1], 8192): print(piece.hex())`
+	python := exec.Command("python3", "-B", "-c", script)
+	python.Dir, python.Stderr = "../train", os.Stderr
+	want, err := python.Output()
 	require.NoError(t, err)
-	sizes, err := ref.Int32("pieces", -1)
-	require.NoError(t, err)
-	var got []byte
-	for i, f := range Sample(held, len(want)) {
-		require.Equal(t, int(sizes[i]), len(f.Text), f.Path)
-		got = append(got, f.Text...)
+	var got []string
+	for _, f := range Sample(held, 8192) {
+		got = append(got, hex.EncodeToString(f.Text))
 	}
-	require.Equal(t, string(want), string(got))
+	require.NotEmpty(t, got)
+	require.Equal(t, strings.Fields(string(want)), got)
 }
 
 func TestCorpusRules(t *testing.T) {
