@@ -30,6 +30,7 @@ def unfit(folder: pathlib.Path) -> dict[str, str]:
 def unpack(requirement: str, folder: pathlib.Path) -> str:
     """Puts a release's Python files into a folder, and returns the name of its wheel."""
     download = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--only-binary=:all:"]
+    download += ["--python-version", "3.13"]  # SGLang has no wheel for a later Python
     subprocess.run([*download, "--dest", str(folder), requirement], check=True, timeout=1500)
     (wheel,) = folder.glob("*.whl")
     with zipfile.ZipFile(wheel) as files:

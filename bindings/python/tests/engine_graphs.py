@@ -33,6 +33,7 @@ def environment(engine):
         wheel(engine).parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=wheel(engine).parent) as folder:
             download = [sys.executable, "-m", "pip", "download", "--no-deps", "--only-binary", ":all:", "--dest", folder]
+            download += ["--python-version", "3.13"]  # SGLang has no wheel for a later Python
             subprocess.run([*download, f"{engine}=={VERSIONS[engine]}"], check=True, timeout=1800)
             next(Path(folder).glob("*.whl")).replace(wheel(engine))
     return {}
