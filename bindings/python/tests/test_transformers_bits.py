@@ -6,7 +6,7 @@ import pytest
 import ranks
 import serry
 import torch
-from serry.transformers import _exact
+from serry.transformers import _exact, _layer
 from serry.transformers._retry import Retrying
 from test_transformers import HOW, die_in
 
@@ -38,6 +38,22 @@ def test_no_call_depends_on_another_source(size):
         whole = results_by_source(parts)[kept]
         assert torch.equal(whole % 1000, parts[kept])
         assert torch.equal(results_by_source(others)[kept], whole)
+
+
+@pytest.mark.parametrize(
+    ("device", "bit_identical", "warnings"), [("meta", True, 1), ("meta", False, 0), ("cpu", True, 0)]
+)
+def test_a_device_without_identical_bits_gets_one_warning(device, bit_identical, warnings, caplog):
+    import moe_models
+
+    model = moe_models.make("mixtral")
+    model.set_experts_implementation("batched_mm")  # the meta device cannot run the others
+    _layer._warn_of_changing_bits.cache_clear()
+    for layer in _layer.layers_of(model.to(device)):
+        rows = torch.ones((layer.experts, model.config.hidden_size), device=device)
+        with torch.no_grad():
+            assert layer.compute(0, bit_identical, rows, [[1]] * layer.experts).shape == rows.shape
+    assert caplog.text.count("bit_identical has no effect") == warnings
 
 
 @pytest.mark.parametrize(("counts", "calls"), [([1, 0, 3], [1, 3]), ([1] * 20 + [0] * 107 + [50], [16, 16, 50])])

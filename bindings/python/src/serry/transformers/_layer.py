@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -13,6 +14,8 @@ import torch
 from . import _exact
 from ._adapters import Adapters, watch_wrappers
 from ._retry import Counts
+
+_log = logging.getLogger("serry.transformers")
 
 
 class Layer:
@@ -90,6 +93,8 @@ class Layer:
         """
         if not len(rows):
             return rows
+        if bit_identical and not rows.is_cpu:
+            _warn_of_changing_bits(rows.device.type)
         exact, totals = bit_identical and rows.is_cpu and not torch.is_grad_enabled(), [*map(sum, counts)]
         stand_ins = self.adapters.apply(adapters, totals, exact)
         with self.replaced(stand_ins) if stand_ins else contextlib.nullcontext():
@@ -127,6 +132,16 @@ class Layer:
                 )
             elif rows:
                 state[name] = torch.stack([rows[expert] for expert in self.held])
+
+
+@functools.cache
+def _warn_of_changing_bits(device: str) -> None:
+    """Warns once. It uses the log, because a Python warning may be raised, which would count as an expert's error."""
+    _log.warning(
+        "serry.transformers: bit_identical has no effect on %s, so the loss of a rank can change the last bits of "
+        "the logits. Pass bit_identical=False to parallelize to turn off this warning",
+        device,
+    )
 
 
 def layers_of(model: Any) -> list[Layer]:
