@@ -61,7 +61,7 @@ func TestFamiliesAgainstTransformers(t *testing.T) {
 	require.NoError(t, err, "%s", out)
 	patch(t, filepath.Dir(trained), "tokenizer.json", "{"+addsBOS("<s>", 1)+"}")
 	for _, f := range sentencePieceFamilies {
-		compareFamily(t, f, trained, "<s>", "</s>", texts[:3100])
+		compareFamily(t, f, trained, "<s>", "</s>", texts[:3120])
 	}
 
 	dir, err := hub.Resolve(t.Context(), granite, os.Stderr)
@@ -84,7 +84,7 @@ func TestFamiliesAgainstTransformers(t *testing.T) {
 			splits(`\p{N}{1,3}`, "[一-龥\u3040-ゟ゠-ヿ]+", `[!-/:-@\[-\x60{-~][A-Za-z]+|[^\r\n\p{L}\p{P}\p{S}]?[\p{L}\p{M}]+| ?[\p{P}\p{S}]+[\r\n]*`+spaces) + "}",
 			`{"tokenizer_class": "LlamaTokenizerFast", "add_bos_token": true, "legacy": true, "unk_token": null}`},
 	} {
-		compareFamily(t, f, filepath.Join(dir, "tokenizer.json"), "<fim_prefix>", "<|end_of_text|>", texts[:3100])
+		compareFamily(t, f, filepath.Join(dir, "tokenizer.json"), "<fim_prefix>", "<|end_of_text|>", texts[:3120])
 	}
 }
 

@@ -14,19 +14,28 @@ import (
 const gpt2Pattern = `'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+`
 
 // splitter is a pre-tokenizer that makes a piece of each match of an expression, and of each gap between matches.
-type splitter struct{ re *regexp2.Regexp }
+type splitter struct {
+	re *regexp2.Regexp
+	// sameUnicode is set for Digits, which uses Go's version of Unicode in Hugging Face's tokenizers too.
+	sameUnicode bool
+}
 
 func newSplitter(pattern string) (splitter, error) {
 	re, err := regexp2.Compile(pattern)
 	if err != nil {
 		return splitter{}, fmt.Errorf("pre-tokenizer pattern %q: %w", pattern, err)
 	}
-	return splitter{re}, nil
+	return splitter{re: re}, nil
 }
 
 // split calls piece for each non-empty piece of text, which must be valid UTF-8.
 func (s splitter) split(text string, piece func(string) error) error {
 	runes := []rune(text)
+	if !s.sameUnicode {
+		for i, r := range runes {
+			runes[i] = standIn(r)
+		}
+	}
 	done := 0 // the number of runes already passed to piece; text holds the rest
 	cut := func(end int) error {
 		n := 0

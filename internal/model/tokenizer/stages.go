@@ -8,7 +8,6 @@ import (
 	"strings"
 
 	"github.com/dlclark/regexp2/v2"
-	"golang.org/x/text/unicode/norm"
 )
 
 // metaspace is how SentencePiece spells a space.
@@ -60,7 +59,7 @@ func (f *tokenizerFile) buildNormalizers(t *Tokenizer) error {
 	for _, s := range f.Normalizer.flatten() {
 		switch {
 		case s.Type == "NFC":
-			t.normalizers = append(t.normalizers, norm.NFC.String)
+			t.normalizers = append(t.normalizers, nfc)
 		case s.Type == "Prepend" && s.Prepend == metaspace:
 			t.normalizers = append(t.normalizers, func(text string) string { return metaspace + text })
 		case s.replacesSpaces():
@@ -99,6 +98,7 @@ func (f *tokenizerFile) buildPreTokenizers(t *Tokenizer) error {
 			if err != nil {
 				return err
 			}
+			sp.sameUnicode = s.Type == "Digits"
 			t.splitters = append(t.splitters, sp)
 		}
 	}

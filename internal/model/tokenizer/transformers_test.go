@@ -64,10 +64,20 @@ func variedTexts(t *testing.T) []string {
 		}
 		texts = append(texts, string(text))
 	}
+	for range 20 { // long runs of combining marks
+		var text []rune
+		for range 200 {
+			text = append(text, pool[rng.IntN(len(pool))])
+			for range rng.IntN(3) * rng.IntN(30) {
+				text = append(text, 0x300+rng.Int32N(0x70))
+			}
+		}
+		texts = append(texts, string(text))
+	}
 	var block strings.Builder
-	for r := range rune(0x20000) {
+	for r := range rune(0x34000) {
 		if c := string(r); unicode.In(r, unicode.L, unicode.M, unicode.N, unicode.P, unicode.S, unicode.Z, unicode.Cc, unicode.Cf) {
-			block.WriteString("e" + c + "'s 1" + c + "1  " + c + ".")
+			block.WriteString("e" + c + "'s 1" + c + "1  " + c + "." + c + "\u0334")
 		}
 		if r%256 == 255 {
 			texts = append(texts, block.String())
@@ -187,6 +197,6 @@ func TestAgainstTransformers(t *testing.T) {
 			"49156": {"content": "world!", "lstrip": false, "rstrip": false, "normalized": true, "single_word": false, "special": false}}}`), 0o666))
 		require.NoError(t, os.WriteFile(filepath.Join(other, "chat_template.jinja"), []byte(
 			"{% for m in messages %}\r\n  {% if m.role != 'system' %}\r\n{{ m.role | upper }}: {{ m.content }}{{ eos_token }}\r\n  {% endif %}\r\n{% endfor %}\r\nASSISTANT:\r\n"), 0o666))
-		compare(t, other, texts[:3000], conversations())
+		compare(t, other, texts, conversations())
 	})
 }
