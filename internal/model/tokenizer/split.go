@@ -16,7 +16,7 @@ const gpt2Pattern = `'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]
 // splitter is a pre-tokenizer that makes a piece of each match of an expression, and of each gap between matches.
 type splitter struct {
 	re *regexp2.Regexp
-	// sameUnicode is set for Digits, which uses Go's version of Unicode in Hugging Face's tokenizers too.
+	// sameUnicode turns off standIn. It is set for Digits, where Hugging Face has the same version of Unicode as Go.
 	sameUnicode bool
 }
 

@@ -17,7 +17,8 @@ var (
 	knownToNFC      = rangetable.Assigned("9.0.0")
 )
 
-// standIn returns a character of the same length in UTF-8, which has in Go the category that their patterns see in r.
+// standIn returns the character that a regular expression should see in place of r.
+// Go gives it the category that r has in Unicode 16, and it has r's length in UTF-8.
 func standIn(r rune) rune {
 	switch {
 	case r == '\u0295': // a lowercase letter until Unicode 17
@@ -31,7 +32,7 @@ func standIn(r rune) rune {
 	}
 }
 
-// nfc normalizes the text between the characters that their normalizer does not know.
+// nfc normalizes the text between the characters that Unicode 9 does not have, and copies those.
 func nfc(text string) string {
 	var out strings.Builder
 	done := 0
@@ -46,7 +47,7 @@ func nfc(text string) string {
 }
 
 // compose returns the NFC form of a text. Package norm would break a run of over 30 combining marks with a joiner,
-// which their normalizer does not do. Such a text is therefore composed pair by pair.
+// which Hugging Face does not do. Such a text is therefore composed pair by pair.
 func compose(text string) string {
 	composed := norm.NFC.String(text)
 	if strings.Count(composed, norm.GraphemeJoiner) == strings.Count(text, norm.GraphemeJoiner) {

@@ -93,12 +93,12 @@ class Layer:
         """
         if not len(rows):
             return rows
-        if bit_identical and not rows.is_cpu:
-            _warn_of_changing_bits(rows.device.type)
         exact, totals = bit_identical and rows.is_cpu and not torch.is_grad_enabled(), [*map(sum, counts)]
         stand_ins = self.adapters.apply(adapters, totals, exact)
         with self.replaced(stand_ins) if stand_ins else contextlib.nullcontext():
             if not exact:
+                if bit_identical and not rows.is_cpu:
+                    _warn_of_changing_bits(rows.device.type)
                 ids = torch.repeat_interleave(torch.tensor(totals, device=rows.device), output_size=len(rows))
                 return self._forward(rows, ids[:, None], rows.new_ones((len(rows), 1))).to(rows.dtype)
             expert, results = _exact.experts_of(self.module, self._plain_forward), []
