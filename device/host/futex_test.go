@@ -24,6 +24,7 @@ func bothMappings(t testing.TB) (rw, ro []byte) {
 }
 
 func TestFutexOnReadOnlyMapping(t *testing.T) {
+	blockSignals(t)
 	rw, ro := bothMappings(t)
 	w, r := Word32(rw, 0), Word32(ro, 0)
 
@@ -87,6 +88,7 @@ func TestFutexWaitv(t *testing.T) {
 			if noWaitv.Load() && !fallback {
 				t.Skip("no futex_waitv here")
 			}
+			blockSignals(t)
 			defer noWaitv.Store(noWaitv.Swap(fallback))
 			rw, ro := bothMappings(t)
 			var words []*atomic.Uint32
@@ -171,6 +173,7 @@ func TestHotCallsDoNotAllocate(t *testing.T) {
 
 // A wait that follows a timeout takes another path into the kernel.
 func TestAnIdleWaitTimesOutAndIsWoken(t *testing.T) {
+	blockSignals(t)
 	for name, wait := range map[string]func(*atomic.Uint32, time.Duration) (FutexResult, error){
 		"FutexWait": func(w *atomic.Uint32, d time.Duration) (FutexResult, error) { return FutexWait(w, 0, d) },
 		"FutexWaitBits": func(w *atomic.Uint32, d time.Duration) (FutexResult, error) {

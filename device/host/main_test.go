@@ -263,4 +263,18 @@ func eventually(t testing.TB, what string, f func() bool) {
 	}
 }
 
+// blockSignals lets the waits of the test's own goroutine reach their timeouts. A signal ends a wait
+// early, and one can come at any time: SIGURG from the Go runtime, or SIGCHLD from a child process.
+func blockSignals(t testing.TB) {
+	t.Helper()
+	runtime.LockOSThread()
+	var blocked, before unix.Sigset_t
+	blocked.Val[0] = 1<<(unix.SIGURG-1) | 1<<(unix.SIGCHLD-1)
+	require.NoError(t, unix.PthreadSigmask(unix.SIG_BLOCK, &blocked, &before))
+	t.Cleanup(func() {
+		require.NoError(t, unix.PthreadSigmask(unix.SIG_SETMASK, &before, nil))
+		runtime.UnlockOSThread()
+	})
+}
+
 var sink atomic.Uint64

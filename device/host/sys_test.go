@@ -111,6 +111,7 @@ func openFds(t *testing.T) int {
 }
 
 func TestEpoll(t *testing.T) {
+	blockSignals(t)
 	ep, err := EpollCreate(2)
 	require.NoError(t, err)
 	evs, err := ep.Wait(0)
