@@ -21,6 +21,11 @@ Outcome = collections.namedtuple("Outcome", "reference repeated answers others k
 """The answers of two runs without kills, all under kills, those that did not move, and the kills' times."""
 
 
+def ask(urls, i, begun=None):
+    """Returns the answer of client i."""
+    return stream(urls[i % len(urls)], PROMPTS[i], TOKENS, chat=i % 4 > 1, begun=begun)
+
+
 @contextlib.contextmanager
 def load(urls):
     """Keeps STREAMS streams open, half of them chats, and gives the list of their answers. No request may fail."""
@@ -28,7 +33,7 @@ def load(urls):
 
     def client(i):
         while not stop.is_set():
-            answers.append(stream(urls[i % len(urls)], PROMPTS[i], TOKENS, chat=i % 4 > 1, begun=lambda: running.add(i)))
+            answers.append(ask(urls, i, lambda: running.add(i)))
             running.discard(i)
 
     def wait_for_all():

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from instances import PATIENCE
-from rank_kills import FLAGS, TOKENS, distance, kill_in_turn
+from rank_kills import FLAGS, STREAMS, TOKENS, ask, distance, kill_in_turn
 from servers import CORES, GRANITE, PROMPTS, Launcher, get, needs_vllm, plain_server, post, stream
 
 pytestmark = [pytest.mark.long, needs_vllm]
@@ -16,8 +16,11 @@ pytestmark = [pytest.mark.long, needs_vllm]
 
 def test_kills(tmp_path):
     with Launcher(tmp_path, GRANITE, "--ranks", 3, *FLAGS) as launcher:
+        # Two runs under the same load can form the same batches, and then show no noise at all.
+        alone = [ask([launcher.url], i) for i in range(STREAMS)]
         outcome = kill_in_turn([launcher], 3, 2)
-    own, found = distance(outcome.repeated, outcome.reference), distance(outcome.others, outcome.reference)
+    own, found = distance(alone, outcome.reference), distance(outcome.others, outcome.reference)
+    print(f"(mean difference of log-probabilities, share of equal tokens): {own} alone, {found} under kills")
     # Both sides are rounding noise from other batches, and the reference has only a few hundred tokens. The factors allow for that.
     assert found[0] <= 1.5 * own[0]
     assert found[1] >= own[1] / 1.5
@@ -53,6 +56,7 @@ def test_a_stream_keeps_the_log_probabilities_of_one_instance(tmp_path):
 def test_one_replica(tmp_path):
     """A kill, its replacement, and a drain. Each rank has one stream at a time, so its batch never changes."""
     flags = ["--replicas", 1, *FLAGS, "--no-enable-prefix-caching", "--proxy-stall-timeout", "20m"]
+    flags += ["--max-num-seqs", 1]  # or else the killed rank's stream would join a survivor's batch
     with Launcher(tmp_path, GRANITE, "--ranks", 3, *flags, forked=True) as launcher, ThreadPoolExecutor(3) as pool:
         url, ranks = launcher.url, [launcher.rank(rank) for rank in range(3)]
         assert "each loads 11 of 32 experts" in launcher.last("starting")["text"]
