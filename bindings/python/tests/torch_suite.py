@@ -7,6 +7,7 @@ is only such comparisons: never what a test does or expects.
 
 import os
 import pathlib
+import pickle
 import tempfile
 
 MODULE = "torch.testing._internal.distributed.distributed_test"
@@ -73,6 +74,11 @@ def run(rank, name, folder):
         return str(e)
     except SystemExit as e:
         return next(s.message for s in common_distributed.TEST_SKIPS.values() if s.exit_code == e.code)
+    except pickle.PicklingError as e:
+        # The last statement of these tests pickles a local class, which must fail. Python 3.14
+        # raises PicklingError there. torch 2.15 accepts that, and 2.13 only AttributeError.
+        if "_test_gather_object.<locals>.Bar" not in str(e):
+            raise
     test._barrier()
     return ""
 
