@@ -27,13 +27,14 @@ const (
 	exitUsage  = 2
 )
 
-const help = "serry keeps mixture-of-experts inference running when a process or a host fails."
+const help = "serry keeps LLM serving and torch jobs running when a process or a host dies."
 
 const exitCodes = `Exit codes
   0              success
   1              failure
   2              wrong command line; nothing was done
-  3              serry status found a stuck or lost rank; serry status or drill found streams without protection;
+  3              serry status found a stuck or lost rank, or experts without a live replica;
+                 serry status or drill found streams without protection;
                  serry store did not find a key, or a put found one
   130, 143, 129  stopped by Ctrl-C, SIGTERM or SIGHUP (servers exit with 0: rendezvous, metadata, master, store serve, proxy)
 

@@ -49,7 +49,7 @@ func proxyCommand() *cobra.Command {
 	o := proxyFlags{cfg: proxy.Defaults()}
 	cmd := &cobra.Command{
 		Use:   "proxy (--prefill URL [BOOTSTRAP_PORT] --decode URL | --instance URL | --router URL)",
-		Short: "Route requests over prefill and decode instances by their KV caches",
+		Short: "Route requests to vLLM or SGLang, and continue the streams of instances that die",
 		Long:  proxyHelp,
 		Example: `  serry proxy --prefill http://p1:8010 8998 --prefill http://p2:8010 8998 --decode http://d1:8020
   serry proxy --protocol sglang --prefill dns+http://prefill:30000 --decode dns+http://decode:30000 --ttft 30s --tbt 100ms

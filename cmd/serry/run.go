@@ -210,10 +210,6 @@ func (f *runFlags) run(stdout, stderr io.Writer) (err error) {
 		if sig := s.first(); sig != 0 {
 			return &exitCode{128 + int(sig), nil}
 		}
-		var usage *launch.UsageError // check has validated all other flags, so this can only be about --rdzv
-		if errors.As(err, &usage) {
-			return fmt.Errorf("--rdzv: %w", err)
-		}
 		return err
 	}
 	s.deliver(l)

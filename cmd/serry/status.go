@@ -46,7 +46,7 @@ With the URL of serry proxy, show its instances, and whether each one's streams 
 proxy's SERRY_ADMIN_TOKEN, if it has one. The exit code is 3 if an instance is down, or its streams are not protected.
 
 Exit codes: 0 no rank is stuck, 3 a rank is stuck or lost, 1 no answer, 2 wrong command line.
-A rank without a quorum counts as stuck.`,
+A rank without a quorum counts as stuck. The exit code is also 3 while experts have no live replica.`,
 		Example: "  serry status\n  serry status 4711\n  serry status --json 10.0.0.2:40123\n  serry status http://127.0.0.1:8000",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if after < 0 || timeout <= 0 {

@@ -81,6 +81,7 @@ func TestTorchTLSIsRefusedByName(t *testing.T) {
 		require.Equal(t, 2, run(args("run -q true"), &out, &out))
 		require.Contains(t, out.String(), name+" is set")
 		require.NotContains(t, out.String(), "hunter2")
+		require.NotContains(t, out.String(), "--rdzv")
 		t.Setenv(name, "")
 		require.Zero(t, run(args("run -q true"), &out, &out))
 	}

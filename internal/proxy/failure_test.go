@@ -208,6 +208,9 @@ func TestBrokenStreamsEndWithAnError(t *testing.T) {
 		last, ok := strings.CutPrefix(string(text), first+"data: ")
 		require.True(t, ok, string(text))
 		require.Equal(t, code, gjson.Get(last, "error.code").Str)
+		if rest == "crash" {
+			require.Contains(t, gjson.Get(last, "error.message").Str, string(noPlugin))
+		}
 	}
 }
 

@@ -92,6 +92,10 @@ func (f *fleet) sameModel(a, b *engine) bool {
 func (c *call) countUnprotected(f *failure) {
 	if f != nil && f.culprit != nil {
 		c.metrics.continued.WithLabelValues(streamRefused).Inc()
+		if c.api.generates() && !c.origin.plugin {
+			f.message += "; this stream cannot be continued because " + string(noPlugin)
+		}
+		c.proxy.cfg.Log.Warn("stream refused", "request", c.id, "error", f.Error())
 	}
 	obstacle := noPlugin
 	if c.stream != nil {

@@ -203,7 +203,7 @@ func (c *Config) fill() error {
 		}
 	}
 	if err := c.fillRendezvous(); err != nil {
-		faults = append(faults, err)
+		faults = append(faults, fmt.Errorf("--rdzv: %w", err))
 	}
 	if len(faults) > 0 {
 		return &UsageError{errors.Join(faults...)}

@@ -90,12 +90,17 @@ func brief(seconds float64) string {
 }
 
 // main returns the group to show in a rank's line, and the rank's wait in it. That is the group with the longest wait, or else the world.
+// If the world has had no operation, the group with the most operations takes its place.
 func (r *Rank) main() (*Group, *Wait) {
 	if len(r.Groups) == 0 {
 		return nil, nil
 	}
 	g, w := &r.Groups[0], (*Wait)(nil)
+	worldUnused := g.Entered == 0
 	for i := range r.Groups {
+		if worldUnused && w == nil && r.Groups[i].Entered > g.Entered {
+			g = &r.Groups[i]
+		}
 		for j := range r.Groups[i].Waits {
 			if x := &r.Groups[i].Waits[j]; w == nil || x.Seconds > w.Seconds {
 				g, w = &r.Groups[i], x

@@ -31,6 +31,20 @@ func TestBeforeTheFirstOperation(t *testing.T) {
 	require.NotContains(t, line, "?")
 }
 
+// A program that only dispatches runs its operations in its buffer's group, and must not look idle.
+func TestAnUnusedWorldIsNotShown(t *testing.T) {
+	r := Rank{Groups: []Group{{ID: 1}, {ID: 2, Entered: 3}, {ID: 3, Entered: 100}, {ID: 4, Entered: 5}}}
+	shown := func() ID {
+		g, _ := r.main()
+		return g.ID
+	}
+	require.Equal(t, ID(3), shown())
+	r.Groups[0].Entered = 1
+	require.Equal(t, ID(1), shown())
+	r.Groups[0].Entered, r.Groups[1].Waits = 0, []Wait{{Seconds: 1}}
+	require.Equal(t, ID(2), shown())
+}
+
 func TestLinkLines(t *testing.T) {
 	w := World{ID: "ab", Ranks: []Rank{
 		{Rank: 0, Links: map[string][]int{"shm": {1}, "rdma": {2}, "tcp": {3}}},

@@ -198,7 +198,7 @@ func (w *World) Judge(after time.Duration) {
 		v.Advice = []string{"call Boundary at the same points on all ranks; a replacement must skip warm-up steps"}
 	case who >= 0:
 		v.Sentence = fmt.Sprintf("rank %d waits in %s for %s, but every rank has arrived or is in a Boundary: the data is in transit, or a link is broken", who, longest.What, slots.Ranks(longest.For))
-	case !slices.ContainsFunc(w.Ranks, func(r Rank) bool { return r.State != Out }):
+	case w.isEmpty():
 		v.Sentence = "no rank of this world is left"
 	default:
 		v.Stuck, v.Sentence = false, fmt.Sprintf("no rank is stuck: none has waited for %v or longer", after)
@@ -247,7 +247,7 @@ func (w *World) judgeLost() {
 			gone = append(gone, r.Rank)
 		}
 	}
-	if len(lost) == 0 || len(w.Active) == 0 {
+	if len(lost) == 0 || len(w.Active) == 0 || w.isEmpty() {
 		return
 	}
 	says := slots.Ranks(lost) + " are lost: the other ranks continue without them"
@@ -261,6 +261,11 @@ func (w *World) judgeLost() {
 	if len(gone) > 0 {
 		w.Advice = append(w.Advice, fmt.Sprintf("restart %s; `serry run --max-restarts` does so automatically", slots.Ranks(gone)))
 	}
+}
+
+// isEmpty reports whether every rank is out of the world.
+func (w *World) isEmpty() bool {
+	return !slices.ContainsFunc(w.Ranks, func(r Rank) bool { return r.State != Out })
 }
 
 // isJoining reports whether the process is waiting to be admitted.
