@@ -1,6 +1,6 @@
 # The manual as a site: make manual. scripts/manual.py collects its pages from the repository.
 site_name: serry
-site_description: Fault-tolerant collectives and expert parallelism
+site_description: Stream failover, fault-tolerant collectives and expert parallelism, and a KV store
 site_dir: build/site
 hooks: [scripts/manual.py]
 strict: true
