@@ -207,7 +207,7 @@ check-tags-long:
 	$(call gotest,120m,-timeout 60m -tags 'noasm long',$(call tagged,noasm))
 
 check-race:
-	$(call gotest,40m,-timeout 20m -race -short,$(concurrent),--needs gcc)
+	$(call gotest,90m,-timeout 40m -race -short,$(concurrent),--needs gcc)
 
 # The examples run their short tests only: at full size their model arithmetic would take most of the time.
 check-race-long:

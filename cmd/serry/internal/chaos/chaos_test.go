@@ -94,6 +94,16 @@ func scale(n int) int {
 	return max(1, n/4)
 }
 
+// defaults returns Defaults, with a longer deadline under the race detector. There a rank on a busy machine can
+// take a second to fill one large message, and so would be evicted for being late.
+func defaults() Config {
+	cfg := Defaults()
+	if race.Enabled {
+		cfg.Deadline *= 5
+	}
+	return cfg
+}
+
 // TestDrawnFaults does faults of all kinds.
 func TestDrawnFaults(t *testing.T) {
 	long.Slow(t)
@@ -106,7 +116,7 @@ func TestDrawnFaults(t *testing.T) {
 		{"shm", 2, 4, 10}, {"shm", 3, 6, 8},
 	} {
 		t.Run(fmt.Sprintf("%s on %d hosts", x.links, x.hosts), func(t *testing.T) {
-			cfg := Defaults()
+			cfg := defaults()
 			cfg.Links, cfg.Hosts, cfg.Ranks, cfg.Faults = x.links, x.hosts, x.ranks, scale(x.faults)
 			r, err := Run(t.Context(), options(t), cfg)
 			clean(t, r, err)
@@ -117,7 +127,7 @@ func TestDrawnFaults(t *testing.T) {
 
 // TestScriptedLinksKeepNoDeadRank: every other world has faults on its links, which must not show up as a leak.
 func TestScriptedLinksKeepNoDeadRank(t *testing.T) {
-	cfg := Defaults()
+	cfg := defaults()
 	cfg.Kinds, cfg.Faults, cfg.PerWorld, cfg.Resident = []string{"kill"}, 2, 1, 0
 	r, err := Run(t.Context(), options(t), cfg)
 	clean(t, r, err)
@@ -134,7 +144,7 @@ func TestGPUFaults(t *testing.T) {
 		hosts, faults int
 	}{{"kills", []string{"point", "kill"}, 1, 10}, {"all kinds", nil, 1, 5}, {"two hosts", nil, 2, 5}} {
 		t.Run(x.name, func(t *testing.T) {
-			cfg := Defaults()
+			cfg := defaults()
 			cfg.GPU, cfg.Kinds, cfg.Hosts, cfg.Faults = true, x.kinds, x.hosts, max(x.faults, scale(x.faults))
 			r, err := Run(t.Context(), options(t), cfg)
 			clean(t, r, err)
@@ -164,7 +174,7 @@ func TestScenarios(t *testing.T) {
 			if testing.Short() && few[s.Name] == 0 {
 				t.Skip("short: it waits for deadlines")
 			}
-			cfg := Defaults()
+			cfg := defaults()
 			cfg.Faults = scale(max(2, few[s.Name]))
 			if few[s.Name] == 1 {
 				cfg.Faults = scale(1)
