@@ -186,7 +186,7 @@ slowest = ./pg ./cmd/serry/internal/chaos ./cmd/serry/internal/proof ./witness/e
 	./internal/transport/rma ./internal/proxy ./cmd/serry/internal/bench ./cmd/serry/internal/sim ./collectives ./transfer
 
 check-test:
-	$(call gotest,50m,-timeout 20m -vet off -exec 'env -u GOGC -u GOMEMLIMIT',$(filter $(dirs),$(slowest)) $(PKG))
+	$(call gotest,50m,-timeout 20m -vet off -exec '"$(CURDIR)/scripts/go-exec.sh"',$(filter $(dirs),$(slowest)) $(PKG))
 
 # What a new contributor runs first.
 check-short:
