@@ -131,7 +131,7 @@ func (r roster) compareHolders(a, b int) error {
 		return fmt.Errorf("the weights of rank %d have the format %q, but those of rank %d have %q; give all ranks the same model",
 			b, m.format, a, x.format)
 	case m.canLoad != x.canLoad:
-		return fmt.Errorf("only one of ranks %d and %d can load experts; set LoadSlot (load in Python) on all or none", min(a, b), max(a, b))
+		return fmt.Errorf("only one of ranks %d and %d can load experts; set LoadSlot (in Python, load=) on all or none", min(a, b), max(a, b))
 	}
 	return nil
 }

@@ -43,7 +43,7 @@ func (r roster) checkSpareSlots(holders []int) error {
 	replicas := min(m.minReplicas, others)
 	if left, need := r.totalSlots()-r[largest].slots, replicas*m.experts; left < need {
 		return fmt.Errorf("too few spare slots: the weights of rank %d have %d slots, and after the loss of rank %d the others would have %d, "+
-			"but repair keeps %d replicas of %d experts, which need %d; give each rank %d slots, or set LoadSlot (load in Python)",
+			"but repair keeps %d replicas of %d experts, which need %d; give each rank %d slots, or set LoadSlot (in Python, load=)",
 			smallest, m.slots, largest, left, replicas, m.experts, need, (need+others-1)/others)
 	}
 	return nil
@@ -57,7 +57,7 @@ func (r roster) checkCovered() error {
 		return nil
 	}
 	return fmt.Errorf("no rank has loaded expert %d, and rank %d has no slots; "+
-		"load every expert on a rank with slots, or set LoadSlot (load in Python)", missing%r[0].experts, empty)
+		"load every expert on a rank with slots, or set LoadSlot (in Python, load=)", missing%r[0].experts, empty)
 }
 
 // plannedSlots returns how many slots of each rank a plan may fill. With Config.Arrays one slot stays free, so that experts can move,

@@ -2,7 +2,7 @@
 
 They are the methods of torch.testing._internal.distributed.distributed_test.DistributedTest._DistTestBase. What decides there
 whether a backend gets a test compares its name with "gloo", "mpi" and "nccl". Here torch_tests.toml decides, and what is patched
-is only such comparisons: never what a test does or expects.
+is only such comparisons: never what a test does. One expectation is widened, as in later versions of torch: see run.
 """
 
 import os

@@ -247,18 +247,21 @@ func (w *World) judgeLost() {
 			gone = append(gone, r.Rank)
 		}
 	}
-	if len(lost) == 0 || len(w.Active) == 0 || w.isEmpty() {
+	if len(lost) == 0 || len(w.Active) == 0 {
 		return
 	}
-	says := slots.Ranks(lost) + " are lost: the other ranks continue without them"
+	says, others := slots.Ranks(lost)+" are lost", ": the other ranks continue without them"
 	if len(lost) == 1 {
-		says = slots.Ranks(lost) + " is lost: the other ranks continue without it"
+		says, others = slots.Ranks(lost)+" is lost", ": the other ranks continue without it"
+	}
+	if !w.isEmpty() {
+		says += others
 	}
 	if w.Stuck {
 		says = w.Sentence + "; " + says
 	}
 	w.Stuck, w.Sentence, w.Culprits = true, says, append(w.Culprits, lost...)
-	if len(gone) > 0 {
+	if len(gone) > 0 && !w.isEmpty() {
 		w.Advice = append(w.Advice, fmt.Sprintf("restart %s; `serry run --max-restarts` does so automatically", slots.Ranks(gone)))
 	}
 }

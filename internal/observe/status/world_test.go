@@ -65,7 +65,7 @@ func TestJudge(t *testing.T) {
 		"dropped":                         {[]Rank{at(0, 1, 7, 0), in(Out, at(1, 1, 6, 0))}, nil, "no rank is stuck: none has waited for 1s or longer"},
 		"lost":                            {[]Rank{at(0, 1, 7, 0), lost(1), at(2, 1, 7, 0)}, []int{1}, "rank 1 is lost: the other ranks continue without it"},
 		"lost, and one computes":          {[]Rank{at(0, 1, 7, 3, 3), lost(1), lost(2), at(3, 1, 6, 0)}, []int{3, 1, 2}, "rank 3 is late: it has not arrived at op 7 of group 1, and is not blocked in serry; ranks 1-2 are lost: the other ranks continue without them"},
-		"nobody, after a loss":            {[]Rank{in(Out, at(1, 1, 6, 0)), lost(2)}, nil, "no rank of this world is left"},
+		"nobody, after a loss":            {[]Rank{in(Out, at(1, 1, 6, 0)), lost(2)}, []int{2}, "no rank of this world is left; rank 2 is lost"},
 		"nobody":                          {[]Rank{in(Out, at(1, 1, 6, 0))}, nil, "no rank of this world is left"},
 	} {
 		w := World{ID: strings.Repeat("ab", 16), Epoch: 3, Active: []int{0, 1, 2}, Size: 3, Ranks: c.ranks}

@@ -94,8 +94,8 @@ func scale(n int) int {
 	return max(1, n/4)
 }
 
-// defaults returns Defaults, with a longer deadline under the race detector. There a rank on a busy machine can
-// take a second to fill one large message, and so would be evicted for being late.
+// defaults returns Defaults, with a longer deadline under the race detector. There a rank is so slow to fill
+// its large messages that a busy machine would get it evicted for being late.
 func defaults() Config {
 	cfg := Defaults()
 	if race.Enabled {
