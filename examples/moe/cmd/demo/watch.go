@@ -315,7 +315,8 @@ func isStopped(pid int) bool {
 // down returns the ranks that are not serving. The caller must hold the lock, as for all methods from here to verdict.
 func (w *watcher) down() (ranks []int) {
 	for rank, p := range w.procs {
-		if p.ended || !p.serves() {
+		active := slices.Contains(w.sets[w.epoch], rank) // an evicted rank may still have its process
+		if p.ended || !p.serves() || !active {
 			ranks = append(ranks, rank)
 		}
 	}

@@ -148,3 +148,13 @@ func TestTimeline(t *testing.T) {
 	}
 	require.False(t, math.IsNaN(acted(t).rate(time.Unix(0, 0), time.Unix(0, 0))))
 }
+
+// The demo kills no rank while another is down, because some experts would lose their last replica.
+func TestEvictedRankIsDown(t *testing.T) {
+	a := acted(t)
+	require.Empty(t, a.down())
+	a.tell(90, serve.Event{Kind: "step", Rank: 0, Epoch: 4, Active: []int{0, 2, 3}})
+	require.Equal(t, []int{1}, a.down())
+	a.tell(91, serve.Event{Kind: "step", Rank: 1, Epoch: 5, Active: []int{0, 1, 2, 3}})
+	require.Empty(t, a.down())
+}
