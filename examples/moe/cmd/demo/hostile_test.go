@@ -200,18 +200,21 @@ func TestInterrupt(t *testing.T) {
 
 // A worker that is stopped for good ends the demo, with an error that says which one it was.
 func TestStoppedWorker(t *testing.T) {
+	// Longer than the workers need to start on a busy machine, and shorter than the time after which
+	// the other ranks evict a stopped one.
+	const patience = "15s"
 	for _, when := range []string{"4 processes", "epoch 1", "kill -9 rank 2"} {
 		if (testing.Short() || !long.Enabled) && when != "epoch 1" {
 			continue
 		}
 		t.Run(when, func(t *testing.T) {
 			t.Parallel() // it waits for most of the time
-			d := startDemo(t, "--patience", "3s")
+			d := startDemo(t, "--patience", patience)
 			d.await(when)
 			pid := d.worker(1)
 			require.NoError(t, syscall.Kill(pid, syscall.SIGSTOP))
 			d.end(1, false)
-			require.Contains(t, d.stderr.String(), "no progress for 3s, waiting for ")
+			require.Contains(t, d.stderr.String(), "no progress for "+patience+", waiting for ")
 			require.Contains(t, d.stderr.String(), fmt.Sprintf("rank 1 (process %d) is stopped", pid))
 		})
 	}
