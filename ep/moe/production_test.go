@@ -16,6 +16,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/ep/elastic"
 	"github.com/serry-project/serry/internal/testing/harness"
 	"github.com/serry-project/serry/internal/testing/long"
 	"github.com/serry-project/serry/pg"
@@ -88,7 +89,22 @@ func runWorker(args []string, out io.Writer) error {
 			}
 		}
 	}()
-	return Serve(ctx, w, a.Sizes.modelOf(a.Rank, &c), passes)
+	model := a.Sizes.modelOf(a.Rank, &c)
+	model.Status = logRepairs()
+	return Serve(ctx, w, model, passes)
+}
+
+// logRepairs returns a hook that logs each stage of a repair. A wait that fails shows the log.
+func logRepairs() func(elastic.Status) {
+	var last elastic.Status
+	return func(s elastic.Status) {
+		stage := s
+		stage.FetchedBytes, stage.Changed = 0, false
+		if stage != last {
+			last = stage
+			slog.Info("experts", "status", fmt.Sprintf("%+v", s))
+		}
+	}
 }
 
 // fleet is a worker process for each rank, on hosts that are network namespaces.
