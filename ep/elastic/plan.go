@@ -58,6 +58,8 @@ func (r roster) planLayer(p eplb.Problem, given []int) (eplb.Layout, error) {
 	}
 	if p.Tolerance < 1 { // a repair comes first, and makes the fewest copies
 		l = staying.spareSlowRanks(p, l)
+	} else if staying.loadsWaitForCopies(l, current, len(p.Loads)) {
+		l = p.Current // the plan that balances the load follows, and adds the other replicas
 	}
 	staying.avoidFailedLoads(l, current, len(p.Loads), given)
 	holders, least := holdersOf(l, len(p.Loads)), r.keptInDrain()

@@ -66,6 +66,23 @@ func (r roster) assignMissing(current eplb.Layout, experts int, given []int) epl
 	return l
 }
 
+// loadsWaitForCopies reports whether a layout may delay the loads of missing experts. That is so if it takes an
+// expert from all its holders: with Config.Arrays, the last of them can free that slot only after a copy.
+func (r roster) loadsWaitForCopies(l, current eplb.Layout, experts int) bool {
+	if !slices.ContainsFunc(r, func(m member) bool { return m.usesArrays && m.canLoad }) {
+		return false
+	}
+	anyMissing, anyMoves := false, false
+	for e, holders := range holdersOf(current, experts) {
+		stays := func(rank int) bool { return r[rank].id != 0 }
+		keeps := func(rank int) bool { return slices.Contains(l[rank], e) }
+		anyMissing = anyMissing || len(holders) == 0
+		moves := slices.ContainsFunc(holders, stays) && !slices.ContainsFunc(holders, keeps)
+		anyMoves = anyMoves || moves
+	}
+	return anyMissing && anyMoves
+}
+
 // avoidFailedLoads takes missing experts from distrusted ranks, and gives them to better ones that have no spare slot.
 // In exchange, such a rank gets an expert that it can copy.
 func (r roster) avoidFailedLoads(l, current eplb.Layout, experts int, given []int) {

@@ -78,3 +78,37 @@ func TestOtherHostsLoadAfterAFailure(t *testing.T) {
 	require.Positive(t, total)
 	require.Zero(t, slices.Max(counts[:16]), "%v", counts)
 }
+
+// Ranks leave and return while earlier plans are under way. Steps wait for the missing experts, so those may take
+// only two rounds: one for the free slots, and one for the slots of second replicas.
+func TestLoadsNeverWaitForCopies(t *testing.T) {
+	for seed := range uint64(200) {
+		random := rand.New(rand.NewPCG(seed, 5))
+		ranks, slots := 6+random.IntN(7), 3+random.IntN(4)
+		experts := (ranks-1)*slots - random.IntN(2*slots)
+		r, loads := make(roster, ranks), make([]int64, experts)
+		for turn := range 12 {
+			for e := range loads {
+				loads[e] = int64(500 * math.Exp(random.NormFloat64()))
+			}
+			for rank := range r {
+				if r[rank].id == 0 && (turn == 0 || random.IntN(2) == 0) {
+					r[rank] = member{
+						id: 1, layers: 1, experts: experts, minReplicas: 2, slots: slots,
+						host: uint64(1 + rank/3), usesArrays: true, canLoad: true, acceptsOne: true,
+					}
+				}
+			}
+			for range turn % 3 {
+				r[1+random.IntN(ranks-1)] = member{}
+			}
+			var stages []roster
+			a, rounds := settle(t, r, loads, func(p proposal) { stages = append(stages, p.roster) })
+			if !a.health.NoRoom {
+				require.Zero(t, a.health.Missing, "seed %d, turn %d", seed, turn)
+				require.LessOrEqual(t, rounds, 2, "seed %d, turn %d", seed, turn)
+			}
+			r = slices.Clone(stages[random.IntN(len(stages))])
+		}
+	}
+}

@@ -113,7 +113,7 @@ func TestTightLayoutsRestoreEveryExpert(t *testing.T) {
 				require.True(t, lacking == 0 && a.roster.released(victim), "%d experts in %d by %d slots", experts, ranks, slots)
 			} else {
 				r[victim], r[random.IntN(ranks)] = member{}, member{}
-				rounds := 4
+				rounds := 2
 				if live := r.withSlots(); turn%3 == 1 {
 					r[live[random.IntN(len(live))]].format, rounds = brokenStorage, 30
 				}
