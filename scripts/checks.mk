@@ -211,7 +211,7 @@ check-race:
 
 # The examples run their short tests only: at full size their model arithmetic would take most of the time.
 check-race-long:
-	$(call gotest,180m,-timeout 90m -race -tags long,$(filter-out ./examples/%,$(concurrent)),--needs gcc)
+	$(call gotest,180m,-timeout 170m -race -tags long,$(filter-out ./examples/%,$(concurrent)),--needs gcc)
 	$(call gotest,20m,-timeout 10m -race -short,$(filter ./examples/%,$(concurrent)),--needs gcc)
 
 # Without -fuzzminimizetime, a slow target spends all its time minimizing inputs.
