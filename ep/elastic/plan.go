@@ -56,10 +56,12 @@ func (r roster) planLayer(p eplb.Problem, given []int) (eplb.Layout, error) {
 	if err != nil {
 		return nil, err
 	}
+	// The plan that balances the load adds the replicas that a repair has left out. It never comes while a load fails.
+	mayPostpone := !slices.ContainsFunc(staying, func(m member) bool { return m.loadFailed })
 	if p.Tolerance < 1 { // a repair comes first, and makes the fewest copies
 		l = staying.spareSlowRanks(p, l)
-	} else if staying.loadsWaitForCopies(l, current, len(p.Loads)) {
-		l = p.Current // the plan that balances the load follows, and adds the other replicas
+	} else if mayPostpone && staying.loadsWaitForCopies(l, current, len(p.Loads)) {
+		l = p.Current // it adds no second replicas
 	}
 	staying.avoidFailedLoads(l, current, len(p.Loads), given)
 	holders, least := holdersOf(l, len(p.Loads)), r.keptInDrain()

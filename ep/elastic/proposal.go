@@ -53,7 +53,7 @@ type survey struct {
 // Ranks give up replicas only when every rank holds its whole target, and no rank has joined or left since the plan was made. Until then,
 // all complete replicas are in service. After the ranks have changed, a first plan restores the replicas with the fewest copies, and a
 // second one balances the load. Ranks whose Config.Arrays are full give up surplus replicas earlier, and go on with the plan for as long
-// as that makes room.
+// as that makes room. If a layer's copies would delay its missing experts, the first plan leaves them to the second.
 func (s survey) propose(present *arrangement, primaryOnly bool) proposal {
 	r, p := slices.Clone(s.roster), proposal{next: resume, retires: true, examine: s.examine}
 	crowded := false

@@ -112,3 +112,37 @@ func TestLoadsNeverWaitForCopies(t *testing.T) {
 		}
 	}
 }
+
+// While a load fails, one repair follows another, and no plan balances the load. So the repair itself
+// must use the spare slots for second replicas.
+func TestAFailingLoadDoesNotDelaySecondReplicas(t *testing.T) {
+	for seed := range uint64(300) {
+		random := rand.New(rand.NewPCG(seed, 6))
+		ranks, slots := 6+random.IntN(7), 3+random.IntN(4)
+		experts := (ranks-1)*slots/2 - random.IntN(2)
+		r, loads := make(roster, ranks), make([]int64, experts)
+		for e := range loads {
+			loads[e] = int64(500 * math.Exp(random.NormFloat64()))
+		}
+		for rank := range r {
+			r[rank] = member{
+				id: 1, layers: 1, experts: experts, minReplicas: 2, slots: slots,
+				host: uint64(1 + rank/3), usesArrays: true, canLoad: true, acceptsOne: true,
+			}
+		}
+		a, _ := settle(t, r, loads)
+		r = slices.Clone(a.roster)
+		for rank := range r {
+			r[rank].drop(func(index int) bool { return index == 0 })
+			r[rank].loadFailed = true
+		}
+		r[random.IntN(ranks)] = member{}
+		planned := make([]int, experts)
+		for _, rank := range r.withSlots() {
+			for _, index := range need(r.targetOf(rank, loads, 1)) {
+				planned[index]++
+			}
+		}
+		require.GreaterOrEqual(t, slices.Min(planned), 2, "seed %d", seed)
+	}
+}
