@@ -7,6 +7,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 )
@@ -72,9 +73,9 @@ func (o *outboxes) memory(c Card) (*gpu.Memory, error) {
 			c.Rank, c.resultBytes(), c.Ranks, o.card.resultBytes(), o.card.Ranks)
 	case peer == nil:
 		return nil, fmt.Errorf("the GPU of rank %d is on another host, or CUDA_VISIBLE_DEVICES hides it", c.Rank)
-	case peer.UUID == d.UUID:
-		return nil, fmt.Errorf("rank %d has the same GPU", c.Rank)
-	case !d.CanAccess(peer) || !d.HasPeerAtomics(peer):
+	case peer.UUID == d.UUID && !knob.EPShareGPU.Value():
+		return nil, fmt.Errorf("rank %d has the same GPU, which only tests may allow, with %s=on", c.Rank, knob.EPShareGPU.Name())
+	case peer.UUID != d.UUID && (!d.CanAccess(peer) || !d.HasPeerAtomics(peer)):
 		return nil, fmt.Errorf("%v and %v have no peer atomics, which need NVLink", d, peer)
 	}
 	var m *gpu.Memory

@@ -171,6 +171,8 @@ var (
 			does("Whether the kernels of expert parallelism read other GPUs of the host directly. If off, they read copies.")
 	EPKernels = add(boolean("SERRY_EP_KERNELS", "off")).
 			does("Whether Python's low-latency dispatch and combine run in kernels on one NVLink host, which allows full CUDA graphs. Not run on a GPU.")
+	EPShareGPU = add(boolean("SERRY_EP_SHARE_GPU", "off")).
+			does("For tests: whether ranks that run their steps in kernels may share a GPU. Processes take turns on it, so their steps are slow.")
 	EPFixedShapes = add(boolean("SERRY_EP_FIXED_SHAPES", "off")).
 			does("Whether an ElasticBuffer's dispatch with do_cpu_sync=False returns DeepEP's fixed shapes, which have room for the worst case. If off, it returns exactly the rows that have arrived.")
 	CUDALegacyIPC = add(boolean("SERRY_CUDA_LEGACY_IPC", "off")).

@@ -99,6 +99,9 @@ const (
 	Receive               // gate and gather
 	Combine               // pack and seal
 	Sum                   // gate, sum and check
+
+	WholeDispatch // Dispatch and Receive
+	WholeCombine  // Combine and Sum
 )
 
 // Command changes a lane while its GPU is idle.
@@ -185,6 +188,12 @@ func (l *Lanes) Run(lane Lane, phase Phase, s *Step) {
 	ownPieces := s.Tokens * ((2*s.Hidden + warpBytes - 1) / warpBytes)
 	allPieces := s.Ranks * s.MaxTokens * ((2*s.Hidden + pieceBytes - 1) / pieceBytes)
 	switch phase {
+	case WholeDispatch:
+		l.Run(lane, Dispatch, s)
+		l.Run(lane, Receive, s)
+	case WholeCombine:
+		l.Run(lane, Combine, s)
+		l.Run(lane, Sum, s)
 	case Dispatch:
 		l.warps(l.stage, s.Ranks*s.LocalExperts+s.Tokens*s.TopK+ownPieces)
 		l.thread(l.seal)
