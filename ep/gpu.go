@@ -1,7 +1,6 @@
 package ep
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,6 +12,7 @@ import (
 	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/executor"
+	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 )
 
 // With Config.GPU the rows are GPU memory, and the routing stays on the host. This file connects a step to the caller's GPU and
@@ -137,29 +137,31 @@ func (g *gpuRows) enter(ctx context.Context, invalid error) (_, _ error) {
 	return invalid, nil
 }
 
-// downloadRouting replaces the ids and weights of a batch that are on the GPU with copies on the host. If they are in pinned host memory,
-// it only waits, because the caller's stream may still be writing them.
-func (g *gpuRows) downloadRouting(in *Batch) error {
-	var ids, weights []byte
+// routingCopies returns the copies that bring the ids and weights of a batch from the GPU to the host, and points the batch at their
+// destinations, which are valid until the next call of gpus.pinnedBuffer.
+func (g *gpuRows) routingCopies(in *Batch) (copies kernels.Copies, err error) {
+	ids, weights := &copies[0], &copies[1]
 	if g.step.where.expertsOnGPU && in.Routing == nil {
-		ids = in.ids()
+		ids.Src = in.ids()
 	}
 	if g.step.where.weightsOnGPU {
-		weights = bytesOf(in.Weights)
+		weights.Src = bytesOf(in.Weights)
 	}
-	if ids == nil && weights == nil && !gpu.IsPinned(in.ids()) && !gpu.IsPinned(bytesOf(in.Weights)) {
-		return nil
+	weightsAt := roundUp(len(ids.Src), packAlign)
+	host, err := g.step.b.mem.gpus().pinnedBuffer(g.exec.Device, weightsAt+len(weights.Src))
+	if err != nil {
+		return copies, err
 	}
-	ids, weights, err := g.download(ids, weights)
-	if len(ids) > 0 && in.Experts64 != nil {
-		in.Experts64 = As[int64](ids)
-	} else if len(ids) > 0 {
-		in.Experts = As[int32](ids)
+	ids.Dst, weights.Dst = host[:len(ids.Src)], host[weightsAt:]
+	if len(ids.Dst) > 0 && in.Experts64 != nil {
+		in.Experts64 = As[int64](ids.Dst)
+	} else if len(ids.Dst) > 0 {
+		in.Experts = As[int32](ids.Dst)
 	}
-	if len(weights) > 0 {
-		in.Weights = As[float32](weights)
+	if len(weights.Dst) > 0 {
+		in.Weights = As[float32](weights.Dst)
 	}
-	return err
+	return copies, nil
 }
 
 // flush waits for the GPU work that the dispatch has queued, unless packTokens has waited for it already. It returns an error if
@@ -234,17 +236,4 @@ func (g *gpuRows) gpuError(err error) error {
 func refusesStream(err error) bool {
 	_, ok := errors.AsType[*gpu.StreamError](err)
 	return ok
-}
-
-// download returns host copies of two ranges of GPU memory, which are valid until the next call. It waits for the GPU even if both are
-// empty.
-func (g *gpuRows) download(first, second []byte) (_, _ []byte, err error) {
-	x := g.exec
-	host, err := g.step.b.mem.gpus().pinnedBuffer(x.Device, len(first)+len(second))
-	if err != nil {
-		return nil, nil, cmp.Or(g.finish(), err)
-	}
-	x.Copy(host, first)
-	x.Copy(host[len(first):], second)
-	return host[:len(first)], host[len(first):], g.finish()
 }

@@ -7,27 +7,15 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 )
 
-// keep does the GPU work of StartCombine, with a single wait. A lack of memory fails the step on all ranks.
+// keep does the GPU work of StartCombine, with a single kernel and a single wait. A lack of memory fails the step on all ranks.
 func (g *gpuRows) keep(ctx context.Context, y []byte, weights []float32, experts []int64) (routed bool, err error) {
 	s := g.step
 	if err := g.follow(ctx); err != nil {
 		return false, err
 	}
-	lack := g.packResults(y)
-	g.sumWeights.put()
-	if lack == nil && s.where.weightsOnGPU {
-		lack = g.sumWeights.getOnGPU(g.exec.Pool, 4*len(weights), false)
-		if lack == nil {
-			g.exec.Copy(g.sumWeights.data, bytesOf(weights))
-		}
-	}
-	if lack == nil && s.where.expertsOnGPU {
-		var host []byte
-		host, lack = s.b.mem.gpus().pinnedBuffer(g.exec.Device, 8*len(experts))
-		if lack == nil {
-			g.exec.Copy(host, bytesOf(experts))
-			experts = As[int64](host)
-		}
+	copies, lack := g.combineCopies(weights, experts)
+	if lack == nil {
+		lack = g.packResults(y, copies)
 	}
 	if lack == nil {
 		lack = g.reserveSums() // before the wait, since that memory may be the program's
@@ -39,7 +27,26 @@ func (g *gpuRows) keep(ctx context.Context, y []byte, weights []float32, experts
 		s.setLocalErr(lack, ReasonMemory, 0, 0)
 		return true, nil
 	}
+	if ids := copies[1].Dst; len(ids) > 0 {
+		experts = As[int64](ids)
+	}
 	return s.out.routedBy(experts), nil
+}
+
+// combineCopies returns the copies of a combine's arguments that are on the GPU: that of the weights to sumWeights, and that of the ids to
+// the host.
+func (g *gpuRows) combineCopies(weights []float32, experts []int64) (copies kernels.Copies, err error) {
+	s := g.step
+	g.sumWeights.put()
+	if s.where.weightsOnGPU {
+		err = g.sumWeights.getOnGPU(g.exec.Pool, 4*len(weights), false)
+		copies[0] = kernels.Block{Dst: g.sumWeights.data, Src: bytesOf(weights)}
+	}
+	if err == nil && s.where.expertsOnGPU {
+		copies[1].Src = bytesOf(experts)
+		copies[1].Dst, err = s.b.mem.gpus().pinnedBuffer(g.exec.Device, 8*len(experts))
+	}
+	return copies, err
 }
 
 // reserveSums allocates memory for copies of the other ranks' results, and for this rank's own host sums.
@@ -112,8 +119,12 @@ func (g *gpuRows) fetchWeights() error {
 	if g.sumWeights.data == nil || g.step.out.plan.Missing == 0 {
 		return nil
 	}
-	_, weights, err := g.download(nil, g.sumWeights.data)
+	weights, err := g.step.b.mem.gpus().pinnedBuffer(g.exec.Device, len(g.sumWeights.data))
 	if err != nil {
+		return err
+	}
+	g.exec.Copy(weights, g.sumWeights.data)
+	if err := g.finish(); err != nil {
 		return err
 	}
 	copy(g.step.out.weights, As[float32](weights))
@@ -122,7 +133,7 @@ func (g *gpuRows) fetchWeights() error {
 }
 
 // packResults queues the packing of a combine. Each source rank's pack holds the results for its rows, in the order in which it sent them.
-func (g *gpuRows) packResults(y []byte) error {
+func (g *gpuRows) packResults(y []byte, copies kernels.Copies) error {
 	s := g.step
 	in, size := &s.in, s.form.rowBytes()
 	if err := g.packs.getOnGPU(g.exec.Pool, in.count*size, false); err != nil {
@@ -149,7 +160,7 @@ func (g *gpuRows) packResults(y []byte) error {
 		g.starts[r+1] = rows * size
 	}
 	g.columns = append(g.columns[:0], kernels.Column{Src: side(y, size), Dst: side(g.packs.data, size), Bytes: uint64(size)})
-	g.exec.MoveRows(g.columns, &g.moves)
+	g.exec.MoveRows(g.columns, &g.moves, copies, kernels.Numbers{})
 	return nil
 }
 

@@ -46,7 +46,7 @@ func side(rows []byte, stride int) kernels.Side {
 }
 
 // stage queues the copy of a valid batch's tokens into the pool, and replaces its ids and weights with copies on the host. The tokens
-// are staged before they are routed, so that both take a single wait.
+// are staged before they are routed, so that both take a single kernel and a single wait.
 func (g *gpuRows) stage(in Batch, tokens int) error {
 	s := g.step
 	c, size := &s.b.cfg, s.b.format.packed()
@@ -61,13 +61,20 @@ func (g *gpuRows) stage(in Batch, tokens int) error {
 		cast = kernels.Cast{From: in.X.DType, Hidden: c.Hidden, PowerOfTwo: c.RoundScales}
 		g.columns[0].Src.Stride = uint64(c.rowBytes())
 	}
-	g.exec.CopyRows(g.columns, tokens, cast)
-	s.in.into = in.Into
-	if err := g.downloadRouting(&in); err != nil {
+	copies, err := g.routingCopies(&in)
+	if err != nil {
 		return err
 	}
+	g.exec.CopyRows(g.columns, tokens, cast, copies)
+	s.in.into = in.Into
+	// The caller's stream may still be writing ids and weights that it has put into pinned memory itself.
+	if len(copies[0].Src)+len(copies[1].Src) > 0 || gpu.IsPinned(in.ids()) || gpu.IsPinned(bytesOf(in.Weights)) {
+		if err := g.finish(); err != nil {
+			return err
+		}
+	}
 	s.out.copyRouting(&in)
-	err := s.out.mem.alloc(nil, blocks.Tokens, tokens*s.b.format[tensorWeights])
+	err = s.out.mem.alloc(nil, blocks.Tokens, tokens*s.b.format[tensorWeights])
 	s.out.rows = table{tensorWeights: s.out.mem.data}
 	return err
 }
@@ -181,7 +188,7 @@ func (g *gpuRows) packTokens() error {
 			return err
 		}
 		g.columns = append(g.columns[:0], kernels.Column{Src: side(g.staged.data, size), Dst: side(g.packs.data, size), Bytes: uint64(size)})
-		g.exec.MoveRows(g.columns, &g.moves)
+		g.exec.MoveRows(g.columns, &g.moves, kernels.Copies{}, kernels.Numbers{})
 	}
 	return g.finish()
 }
@@ -286,11 +293,10 @@ func (g *gpuRows) gather(ctx context.Context) error {
 	return err
 }
 
-// queueUnpack queues the work that takes the received rows and their counts to their final positions.
+// queueUnpack queues the kernel that takes the received rows and their counts to their final positions.
 func (g *gpuRows) queueUnpack(x *executor.Executor) {
 	g.describeUnpack()
-	x.MoveRows(g.columns, &g.moves)
-	x.Upload(bytesOf(g.step.in.into.Counts), g.counts)
+	x.MoveRows(g.columns, &g.moves, kernels.Copies{}, kernels.Numbers{Dst: bytesOf(g.step.in.into.Counts), Values: g.counts})
 }
 
 // describeUnpack sets the columns, the moves and the counts with which the received rows reach their final positions. The sources

@@ -75,6 +75,9 @@ func (b *Batch) Record(e *Event) { b.add(opRecord, e.handle, 0, 0, nil) }
 // with a *StreamError.
 func (b *Batch) Mark(e *Event) { b.add(opMark, e.handle, 0, 0, nil) }
 
+// RefuseCapture is a Mark that records no event. It suffices for a stream that is known to belong to the context.
+func (b *Batch) RefuseCapture() { b.add(opMark, 0, 0, 0, nil) }
+
 // Discard empties the batch.
 func (b *Batch) Discard() { b.commands, b.data = b.commands[:0], b.data[:0] }
 

@@ -208,7 +208,7 @@ static void run(gpu_result* r, enum gpu_op op, uint64_t a, uint64_t b, uint64_t 
     case OP_CLOSE_STREAM: TRY(cuStreamDestroy_v2, (CUstream)a); break;
     case OP_MARK:
       if (TRY(cuStreamIsCapturing, (CUstream)a, &out.capture) &&
-          note(r, "cuStreamIsCapturing", out.capture ? CUDA_ERROR_STREAM_CAPTURE_UNSUPPORTED : CUDA_SUCCESS))
+          note(r, "cuStreamIsCapturing", out.capture ? CUDA_ERROR_STREAM_CAPTURE_UNSUPPORTED : CUDA_SUCCESS) && b)
         TRY(cuEventRecord, (CUevent)b, (CUstream)a);
       break;
     case OP_NEW_EVENT: TRY(cuEventCreate, &out.event, CU_EVENT_DISABLE_TIMING); break;
@@ -260,15 +260,16 @@ static int64_t nanoseconds(void) {
 }
 
 // A wait spins for SPIN_NS, which covers the kernels between two calls of a decoding step. After that it sleeps for a 64th of its age.
-enum { SPIN_NS = 5000000, LONGEST_SLEEP_NS = 1000000 };
+// It yields its core only after BUSY_NS, because that system call would delay the end of a small kernel's wait.
+enum { BUSY_NS = 20000, SPIN_NS = 5000000, LONGEST_SLEEP_NS = 1000000 };
 
 // poll_event's last query comes after the limit has passed, since the process may be stopped at any time.
 static CUresult poll_event(CUevent event, int64_t waited, int64_t limit) {
   CUresult code = cu.cuEventQuery(event);
   for (int64_t start = nanoseconds(), spent = 0; code == CUDA_ERROR_NOT_READY && spent < limit; code = cu.cuEventQuery(event)) {
     const int64_t age = waited + spent, pause = age / 64 < LONGEST_SLEEP_NS ? age / 64 : LONGEST_SLEEP_NS;
-    if (age < SPIN_NS) sched_yield();
-    else nanosleep(&(struct timespec){0, pause < limit - spent ? pause : limit - spent}, NULL);
+    if (age >= SPIN_NS) nanosleep(&(struct timespec){0, pause < limit - spent ? pause : limit - spent}, NULL);
+    else if (spent >= BUSY_NS) sched_yield();
     spent = nanoseconds() - start;
   }
   return code;

@@ -57,7 +57,8 @@ type Executor struct {
 
 	queued, recorded, completed Ticket
 	recordedAt                  time.Time
-	freedBefore                 uint64 // the value of Pool.freed at the last Follow
+	freedBefore                 uint64     // the value of Pool.freed at the last Follow
+	usable                      gpu.Stream // the caller's stream on which work has finished last
 	err                         error
 	hung                        bool // a wait has timed out, so queued work may still run at any time
 }
@@ -146,24 +147,16 @@ func (x *Executor) Scale(b []byte, dt dtype.DType, factor float64) {
 func (x *Executor) Reserve(n int) error { return x.kernels.Reserve(n) }
 
 // MoveRows queues kernels.Launcher.MoveRows. Finish must follow.
-func (x *Executor) MoveRows(columns []kernels.Column, moves *kernels.Moves) {
+func (x *Executor) MoveRows(columns []kernels.Column, moves *kernels.Moves, copies kernels.Copies, numbers kernels.Numbers) {
 	if x.err == nil {
-		x.note(x.kernels.MoveRows(columns, moves))
+		x.note(x.kernels.MoveRows(columns, moves, copies, numbers))
 	}
 }
 
 // CopyRows queues kernels.Launcher.CopyRows.
-func (x *Executor) CopyRows(columns []kernels.Column, rows int, cast kernels.Cast) {
+func (x *Executor) CopyRows(columns []kernels.Column, rows int, cast kernels.Cast, copies kernels.Copies) {
 	if x.err == nil {
-		x.note(x.kernels.CopyRows(columns, rows, cast))
-	}
-}
-
-// Upload queues kernels.Launcher.Upload. Finish must follow.
-func (x *Executor) Upload(dst []byte, numbers []int32) {
-	if x.err == nil && len(numbers) > 0 {
-		x.kernels.Upload(dst, numbers)
-		x.queued++
+		x.note(x.kernels.CopyRows(columns, rows, cast, copies))
 	}
 }
 
@@ -180,12 +173,18 @@ func (x *Executor) Ticket() Ticket { return x.queued }
 // Follow directs all work until the next Finish to a caller's stream, behind the work that is already queued there. One wait then covers
 // both. All earlier work of the Executor must have finished.
 func (x *Executor) Follow(stream uintptr) {
-	if x.err == nil {
-		x.batch.Use(x.Device.Stream(stream))
-		x.batch.Mark(x.event)
-		x.freedBefore = x.freed.Load()
-		x.queued++
+	if x.err != nil {
+		return
 	}
+	s := x.Device.Stream(stream)
+	x.batch.Use(s)
+	if s == x.usable {
+		x.batch.RefuseCapture()
+	} else {
+		x.batch.Mark(x.event)
+	}
+	x.freedBefore = x.freed.Load()
+	x.queued++
 }
 
 // record records the event after all work queued so far, unless the event's previous recording has not been seen to complete.
@@ -241,6 +240,7 @@ func (x *Executor) Finish(limit time.Duration) error {
 	}
 	if x.Err() == nil {
 		if s := x.batch.Stream(); s != x.stream {
+			x.usable = s
 			x.freeUpTo(s.Handle(), x.freedBefore)
 		}
 		return nil

@@ -11,11 +11,10 @@ import (
 type Block struct{ Dst, Src []byte }
 
 const (
-	// LeastBlocks is the number of copies from which one kernel launch, with the upload of its lists, takes fewer driver calls than
-	// separate copies do.
+	// LeastBlocks is the number of copies from which one kernel launch is clearly cheaper than separate copies.
 	LeastBlocks = 4
-	// largestBlock is the most bytes that one thread block copies. A larger copy outlasts its own driver call, so a kernel would save
-	// nothing.
+	// largestBlock is the size of the largest copy that the kernel takes. A larger copy outlasts its own driver call, so a kernel would
+	// save nothing.
 	largestBlock = 256 << 10
 )
 
@@ -40,7 +39,8 @@ func (l *Launcher) MoveBlocks(blocks []Block) error {
 		le.PutUint64(destinations[8*i:], gpu.Address(b.Dst))
 		le.PutUint32(counts[4*i:], uint32(i+1))
 	}
-	x.upload(l.batch)
+	p := &l.move
+	x.pass(l.batch, &p.lists)
 	for first, end := 0, 0; first < n; first = end {
 		size := len(blocks[first].Src)
 		for end < n && len(blocks[end].Src) == size {
@@ -50,10 +50,9 @@ func (l *Launcher) MoveBlocks(blocks []Block) error {
 			l.batch.Copy(blocks[first].Dst, blocks[first].Src)
 			continue
 		}
-		p, skip := &l.rows, uint64(8*first)
-		*p = rowsParams{from: from + skip, to: to + skip, ends: ends, moves: uint32(end - first), columns: 1}
-		p.column[0] = Column{Src: Side{Stride: 1}, Dst: Side{Stride: 1}, Bytes: uint64(size)}
-		_ = l.launch(l.moveRows, end-first, bytesOf(p)) // cannot fail: the grid and the parameter are within their limits
+		p.from, p.to, p.ends, p.count = from+uint32(8*first), to+uint32(8*first), ends, 0
+		warps := p.rows.describe([]Column{{Src: Side{Stride: 1}, Dst: Side{Stride: 1}, Bytes: uint64(size)}}, end-first, Cast{}, Copies{})
+		_ = l.launchWarps(l.moveRows, warps, bytesOf(p)) // cannot fail: the grid and the parameter are within their limits
 	}
 	return nil
 }

@@ -3,7 +3,7 @@ package kernels
 import "unsafe"
 
 // bytesOf returns the bytes of a parameter struct, without a copy.
-func bytesOf[T reduceParams | rowsParams | sumParams | laneParams](p *T) []byte {
+func bytesOf[T reduceParams | rowsParams | moveParams | sumParams | laneParams](p *T) []byte {
 	return unsafe.Slice((*byte)(unsafe.Pointer(p)), unsafe.Sizeof(*p))
 }
 

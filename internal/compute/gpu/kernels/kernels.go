@@ -16,7 +16,7 @@ var ptx string
 
 const (
 	blockThreads = 256
-	// blocksPerProcessor limits a grid's thread blocks per streaming multiprocessor. The kernels loop over any remaining work.
+	// blocksPerProcessor limits a reduction's thread blocks per streaming multiprocessor. Its kernel loops over any remaining work.
 	blocksPerProcessor = 8
 )
 
@@ -40,7 +40,7 @@ var floatFormats = [...]format{dtype.F32: float, dtype.F64: float, dtype.BF16: b
 
 // functions holds the loaded kernels of one context. It is immutable.
 type functions struct {
-	reduce32, reduce64, sumBF16, sumF32, moveRows, castRows, weightedSum gpu.Function
+	reduce32, reduce64, sumBF16, sumF32, moveRows, copyRows, weightedSum gpu.Function
 }
 
 var loaded sync.Map // maps each *gpu.Device to its *functions
@@ -64,7 +64,7 @@ func load(d *gpu.Device) (_ *functions, err error) {
 	}
 	all := new(functions)
 	for name, f := range map[string]*gpu.Function{
-		"serry_reduce32": &all.reduce32, "serry_reduce64": &all.reduce64, "serry_move_rows": &all.moveRows, "serry_cast_rows": &all.castRows,
+		"serry_reduce32": &all.reduce32, "serry_reduce64": &all.reduce64, "serry_move_rows": &all.moveRows, "serry_copy_rows": &all.copyRows,
 		"serry_weighted_sum": &all.weightedSum, "serry_sum_bf16": &all.sumBF16, "serry_sum_f32": &all.sumF32,
 	} {
 		if *f, err = d.Function(&ptx, name); err != nil {
@@ -83,7 +83,7 @@ type Launcher struct {
 	*functions
 
 	reduce reduceParams
-	rows   rowsParams
+	move   moveParams
 	sum    sumParams
 	lists  lists
 }
@@ -107,3 +107,5 @@ func (l *Launcher) launch(f gpu.Function, blocks int, params []byte) error {
 	}
 	return l.batch.Launch(f, min(blocks, l.blocks), 1, blockThreads, params)
 }
+
+func divideUp(n, by int) int { return (n + by - 1) / by }

@@ -261,7 +261,7 @@ func TestGPUCastHasTheBitsOfTheCPU(t *testing.T) {
 			values, readValues := b.output(len(want), 0)
 			scales, readScales := b.output(4*len(wantScales), 0)
 			columns := []Column{{Src: side(x, rowBytes), Dst: side(values, c.hidden)}, {Dst: side(scales, 4*groups)}}
-			require.NoError(t, b.CopyRows(columns, tokens, Cast{c.dt, c.hidden, powerOfTwo}))
+			require.NoError(t, b.CopyRows(columns, tokens, Cast{c.dt, c.hidden, powerOfTwo}, Copies{}))
 			same(t, want, readValues(), 1, "values", c.dt, c.hidden, powerOfTwo)
 			bits, _ := binary.Append(nil, binary.LittleEndian, wantScales)
 			same(t, bits, readScales(), 4, "scales", c.dt, c.hidden, powerOfTwo)
@@ -292,9 +292,45 @@ func TestGPUMoveRows(t *testing.T) {
 			same(t, want, read(), size, "rows of", size)
 		})
 	}
-	require.NoError(t, b.MoveRows(columns, &moves))
+	require.NoError(t, b.MoveRows(columns, &moves, Copies{}, Numbers{}))
 	for _, check := range checks {
 		check()
+	}
+}
+
+// The lists travel in the kernel's parameter up to some length, and are uploaded beyond it. Both must give the same rows, copies and numbers.
+func TestGPUMoveRowsWithCopiesAndNumbers(t *testing.T) {
+	b, rng := newBench(t), rand.New(rand.NewPCG(19, 20))
+	const size, count = 48, 300
+	most := (listBytes - 4*count) / 20
+	pinned, err := b.lists.device.Pinned(5000)
+	require.NoError(t, err)
+	defer b.lists.device.FreePinned(pinned)
+	for round, rows := range []int{0, 1, most, most + 1, 3 * most, 2} {
+		b.used = 0
+		src, want := elements(rng, dtype.U8, rows*size, true), make([]byte, rows*size)
+		var moves Moves
+		for from, to := range rng.Perm(rows) {
+			moves.Add(uint64(from), uint64(to))
+			copy(want[to*size:][:size], src[from*size:])
+		}
+		long, short, values := elements(rng, dtype.U8, len(pinned), true), elements(rng, dtype.U8, 4*round, true), make([]int32, count)
+		for i := range values {
+			values[i] = rng.Int32()
+		}
+		dst, read := b.output(len(want), 0)
+		shortDst, readShort := b.output(len(short), 0)
+		numbers, readNumbers := b.output(4*count, 0)
+		columns := []Column{{Src: side(b.put(src, 0), size), Dst: side(dst, size), Bytes: size}}
+		copies := Copies{{Dst: shortDst, Src: b.put(short, 0)}, {Dst: pinned, Src: b.put(long, round%2*4)}}
+		require.NoError(t, b.MoveRows(columns, &moves, copies, Numbers{Dst: numbers, Values: values}))
+		before := gputest.CallCounts()
+		require.NoError(t, b.batch.Submit())
+		require.True(t, rows > most || gputest.CallsSince(before).Copies == 0, "the lists of %d rows were uploaded", rows)
+		same(t, want, read(), size, rows, "rows")
+		same(t, short, readShort(), 1, rows, "the short copy")
+		same(t, long, pinned, 1, rows, "the copy to the host")
+		same(t, sliceBytes(values), readNumbers(), 4, rows, "numbers")
 	}
 }
 
@@ -311,7 +347,7 @@ func TestGPUMoveRowsIntoColumnMajorBlocks(t *testing.T) {
 	}
 	dst, read := b.output(len(want), 0)
 	column := Column{Src: side(b.put(src, 0), 4*columns), Dst: side(dst, 4*columns), Bytes: 4 * columns, BlockRows: blockRows}
-	require.NoError(t, b.MoveRows([]Column{column}, &moves))
+	require.NoError(t, b.MoveRows([]Column{column}, &moves, Copies{}, Numbers{}))
 	same(t, want, read(), 4, "scales")
 }
 
@@ -327,7 +363,7 @@ func TestGPUWeightedSumHasTheBitsOfTheCPU(t *testing.T) {
 			for i, row := range rows {
 				there[i] = b.put(row, round*4)
 			}
-			const tokens = 10
+			tokens := []int{10, 27}[round] // the lists of the latter do not fit in the kernel's parameter
 			want := make([]byte, tokens*size)
 			var terms []vec.Term
 			var ends []int32
@@ -380,7 +416,7 @@ func TestPTXRoundsExplicitly(t *testing.T) {
 }
 
 func TestPTXLoads16Bytes(t *testing.T) {
-	for _, name := range []string{"serry_sum_bf16", "serry_sum_f32", "serry_weighted_sum", "serry_cast_rows", "serry_move_rows"} {
+	for _, name := range []string{"serry_sum_bf16", "serry_sum_f32", "serry_weighted_sum", "serry_copy_rows", "serry_move_rows"} {
 		_, body, found := strings.Cut(ptx, ".entry "+name+"(")
 		require.True(t, found, name)
 		body, _, _ = strings.Cut(body, ".entry ")

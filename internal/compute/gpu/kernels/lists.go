@@ -8,7 +8,16 @@ import (
 
 var le = binary.LittleEndian
 
-// lists stages the index lists of a kernel launch in pinned memory, and uploads them to the GPU. It holds the lists of one launch at a
+// listBytes is the size of the longest lists that fit in a kernel's parameter. It mirrors kListBytes in kernels.cu.
+const listBytes = 3328
+
+// listParams tells a kernel where its lists are. It ends the parameter, and its layout must match Lists in kernels.cu.
+type listParams struct {
+	address uint64
+	bytes   [listBytes]byte
+}
+
+// lists stages the index lists of a kernel launch in pinned memory, and passes them to the kernel. It holds the lists of one launch at a
 // time.
 type lists struct {
 	device         *gpu.Device
@@ -36,21 +45,30 @@ func (x *lists) reserve(n int) (err error) {
 	return err
 }
 
-// take allocates a list of n bytes, and returns its device address and the host memory to write it into. To keep lists aligned, the caller
+// take allocates a list of n bytes, and returns its offset and the host memory to write it into. To keep lists aligned, the caller
 // takes those with wider elements first.
-func (x *lists) take(n int) (address uint64, b []byte) {
+func (x *lists) take(n int) (offset uint32, b []byte) {
 	at := x.used
 	x.used += n
-	return gpu.Address(x.onDevice) + uint64(at), x.host[at:x.used]
+	return uint32(at), x.host[at:x.used]
 }
 
-func (x *lists) add(list []byte) uint64 {
-	address, b := x.take(len(list))
+func (x *lists) add(list []byte) uint32 {
+	offset, b := x.take(len(list))
 	copy(b, list)
-	return address
+	return offset
 }
 
-func (x *lists) upload(b *gpu.Batch) { b.Copy(x.onDevice[:x.used], x.host[:x.used]) }
+// pass puts the lists into a kernel's parameter if they fit, and otherwise queues their upload.
+func (x *lists) pass(b *gpu.Batch, p *listParams) {
+	if x.used <= listBytes {
+		p.address = 0
+		copy(p.bytes[:], x.host[:x.used])
+		return
+	}
+	p.address = gpu.Address(x.onDevice)
+	b.Copy(x.onDevice[:x.used], x.host[:x.used])
+}
 
 func (x *lists) free() {
 	if x.host != nil {
