@@ -1,5 +1,5 @@
 // What the adapter needs of a GPU's streams. It uses torch's generic device interface, so it is compiled without CUDA's headers and
-// also loads into a torch without CUDA. It has run on a simulated driver only.
+// also loads into a torch without CUDA.
 #pragma once
 
 #include <ATen/core/Tensor.h>
@@ -28,10 +28,30 @@ template <class Stream> uint64_t stream_handle(const Stream& stream) {
   }
 }
 
-// Older versions of torch cannot tell. There the library refuses the operation.
-template <class Stream> bool capturing(const Stream& stream) {
-  if constexpr (requires { stream.is_capturing(); }) return stream.is_capturing();
-  return false;
+// driver_function returns a function of the CUDA driver, which torch has loaded if it has a stream on a GPU.
+template <class... Arguments> auto driver_function(const char* name) {
+  void* driver = dlopen("libcuda.so.1", RTLD_NOW | RTLD_NOLOAD);
+  void* function = driver ? dlsym(driver, name) : nullptr;
+  TORCH_CHECK(function, "serry: cannot find ", name, " in the CUDA driver: only NVIDIA's GPUs are supported");
+  return reinterpret_cast<int (*)(Arguments...)>(function);
+}
+
+// capturing reports whether a stream is capturing a graph. It asks the driver, because only recent versions of torch can tell.
+// If the driver fails, the answer is no: the library then meets the same error, and reports it.
+inline bool capturing(const c10::Stream& stream) {
+  if (stream.id() == 0 || !stream.device().is_cuda()) return false; // the default stream cannot be captured
+  static const auto is_capturing = driver_function<uint64_t, int*>("cuStreamIsCapturing");
+  constexpr int kNoContext = 201; // CUDA_ERROR_INVALID_CONTEXT
+  int status = 0, code = is_capturing(stream_handle(stream), &status);
+  if (C10_UNLIKELY(code == kNoContext)) { // this thread has not called CUDA yet
+    void* context = nullptr;
+    code = driver_function<void**, int>("cuDevicePrimaryCtxRetain")(&context, stream.device_index());
+    if (code == 0) code = driver_function<void*>("cuCtxPushCurrent_v2")(context);
+    if (code != 0) return false;
+    code = is_capturing(stream_handle(stream), &status);
+    driver_function<void**>("cuCtxPopCurrent_v2")(&context);
+  }
+  return code == 0 && status != 0;
 }
 
 // leave_if_gpu_failed takes this process out of all worlds if the GPU has a sticky error, so that the other ranks need not time out.
