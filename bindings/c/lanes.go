@@ -17,6 +17,12 @@ import (
 
 var errLanes = refuse(C.SERRY_ERR_HANDLE, "the buffer was destroyed")
 
+// These fail to compile if lanes.h no longer mirrors package kernels.
+var (
+	_ = [1]int{}[unsafe.Sizeof(kernels.Step{})-C.sizeof_serry_lanes_step]
+	_ = [1]int{}[kernels.WholeCombine-C.SERRY_LANES_WHOLE_COMBINE]
+)
+
 //export goLanes
 func goLanes(call C.int, object C.uint64_t, words *C.uint64_t, data unsafe.Pointer, n C.size_t, e *C.serry_error) (code C.int) {
 	defer caught(&code, e)
@@ -107,7 +113,7 @@ func callBuffer(call C.int, b *lanes.Buffer, words []uint64, data []byte) error 
 			words[0] = uint64(flag(b.Card().Grown))
 		}
 		return err
-	case C.SERRY_LANES_FITS, C.SERRY_LANES_GROW, C.SERRY_LANES_RUN:
+	case C.SERRY_LANES_FITS, C.SERRY_LANES_OUTGROWN, C.SERRY_LANES_GROW, C.SERRY_LANES_RUN:
 		if len(data) != int(unsafe.Sizeof(kernels.Step{})) {
 			return refuse(C.SERRY_ERR_ARGUMENT, "serry_lanes: a step cannot have %d bytes", len(data))
 		}
@@ -150,16 +156,21 @@ func callBuffer(call C.int, b *lanes.Buffer, words []uint64, data []byte) error 
 
 func callStep(call C.int, b *lanes.Buffer, words []uint64, step *kernels.Step) error {
 	switch call {
-	case C.SERRY_LANES_RUN:
-		return b.Run(uintptr(words[0]), int(words[1]), kernels.Phase(words[2]), step)
+	case C.SERRY_LANES_FITS:
+		return b.Fits(step)
+	case C.SERRY_LANES_OUTGROWN:
+		words[0] = uint64(flag(b.Outgrown(step)))
+		return nil
 	case C.SERRY_LANES_GROW:
 		return b.Grow(step)
 	}
-	if words[0] != 0 && b.Outgrown(step) {
-		return nil
+	phase := kernels.Phase(words[2])
+	if phase == kernels.Dispatch || phase == kernels.WholeDispatch {
+		if err := b.Ready(&patience{}, words[3] != 0); err != nil {
+			return err
+		}
 	}
-	words[0] = 0
-	return b.Fits(step)
+	return b.Run(uintptr(words[0]), int(words[1]), phase, step)
 }
 
 func routerOf(b *lanes.Buffer, words []uint64) lanes.Router {

@@ -11,11 +11,12 @@ enum serry_lanes_call {
   SERRY_LANES_NEW, /* no object; GPU, rank, ranks, bytes; gives a buffer */
   SERRY_LANES_CARD, /* fills data, and gives the length */
   SERRY_LANES_MAP, /* data is a card */
-  SERRY_LANES_FITS, /* whether it may grow; gives whether it must; data is a kernels.Step */
+  SERRY_LANES_FITS, /* data is a serry_lanes_step */
+  SERRY_LANES_OUTGROWN, /* gives the answer; data is a serry_lanes_step */
   SERRY_LANES_CAN_GROW, /* mask; gives the answer */
-  SERRY_LANES_GROW, /* data is a kernels.Step */
+  SERRY_LANES_GROW, /* data is a serry_lanes_step */
   SERRY_LANES_GROW_LIKE, /* data is a card; gives whether the buffer has ever grown */
-  SERRY_LANES_RUN, /* stream, lane, phase; data is a kernels.Step */
+  SERRY_LANES_RUN, /* stream, lane, phase, whether the stream is capturing; data is a serry_lanes_step */
   SERRY_LANES_MASK, /* stream, address */
   SERRY_LANES_SET_MASKED, /* masked ranks, lost ranks */
   SERRY_LANES_SKIP, /* ranks */
@@ -36,6 +37,24 @@ enum serry_lanes_call {
   SERRY_LANES_AGREED, /* of a link; gives epoch, ranks, and whether it is refused */
   SERRY_LANES_UNLINK, /* of a link */
 };
+
+/* The Go type kernels.Phase. */
+enum serry_lanes_phase {
+  SERRY_LANES_DISPATCH,
+  SERRY_LANES_RECEIVE,
+  SERRY_LANES_COMBINE,
+  SERRY_LANES_SUM,
+  SERRY_LANES_WHOLE_DISPATCH,
+  SERRY_LANES_WHOLE_COMBINE,
+};
+
+/* The Go type kernels.Step. */
+typedef struct serry_lanes_step {
+  void *x, *ids, *weights, *out, *scales, *counts, *stats, *sources, *ranges, *outcome, *active;
+  int64_t timeout;
+  uint64_t layer;
+  uint32_t ranks, tokens, max_tokens, top_k, id_columns, local_experts, hidden, fp8, column_major, stats_size;
+} serry_lanes_step;
 
 /* words has four elements. */
 SERRY_API int serry_lanes(int call, uint64_t object, uint64_t *words, void *data, size_t bytes, serry_error *error);

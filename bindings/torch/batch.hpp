@@ -97,11 +97,15 @@ struct Batch {
   int64_t groups() const { return (shape.hidden + 127) / 128; }
   at::ScalarType received_type() const { return shape.fp8 ? at::kFloat8_e4m3fn : rows.defined() ? rows.scalar_type() : at::kFloat; }
 
-  // empty_scales returns memory for the FP8 scales of the blocks. Packed, four exponents share an int32.
-  at::Tensor empty_scales(bool packed, bool by_column) const {
+  // scales_layout returns the sizes and the strides of the FP8 scales of the blocks. Packed, four exponents share an int32.
+  std::array<std::array<int64_t, 3>, 2> scales_layout(bool packed, bool by_column) const {
     const int64_t room = shape.block_rows, columns = packed ? groups() / 4 : groups();
-    const std::array<int64_t, 3> strides = {room * columns, by_column ? 1 : columns, by_column ? room : 1};
-    return at::empty_strided({local, room, columns}, strides, at::device(device).dtype(packed ? at::kInt : at::kFloat));
+    return {{{local, room, columns}, {room * columns, by_column ? 1 : columns, by_column ? room : 1}}};
+  }
+
+  at::Tensor empty_scales(bool packed, bool by_column) const {
+    const auto [sizes, strides] = scales_layout(packed, by_column);
+    return at::empty_strided(sizes, strides, at::device(device).dtype(packed ? at::kInt : at::kFloat));
   }
 
   // blocks returns the rows, the scales and the counts into which a dispatch on a GPU unpacks.

@@ -2,6 +2,7 @@
 // process that only imports serry may still fork.
 #pragma once
 
+#include "lanes.h"
 #include "serry.h"
 #include "serry_failures.h"
 #include "serry_gpu.h"
@@ -15,7 +16,7 @@ namespace serry {
   f(run) f(start) f(wait) f(done) f(on_done) f(work_free) f(join) f(attached) f(invite) f(waiting) f(boundary) f(admit) f(leave) \
   f(group_new) f(close) f(abort) f(resume) f(group_info) f(mirror) f(next_event) f(alloc) f(free) f(status) f(set_interrupt)   \
   f(discard_messages) f(give_up) f(gpu_check) f(gpu_prepare) f(gpu_new_stream) f(gpu_on_exhaustion)                  \
-  f(steps) f(step_forget) f(ep_free_rows) f(ep_set_stream)
+  f(steps) f(step_forget) f(ep_free_rows) f(ep_set_stream) f(lanes)
 
 struct Library {
 #define SERRY_FUNCTION(name) decltype(&::serry_##name) name = nullptr;

@@ -1,6 +1,7 @@
 // The Python module _torch: what the package serry is made of. Everything that may wait does so without the GIL.
 #include "backend.hpp"
 #include "callbacks.hpp"
+#include "lane_steps_module.hpp"
 #include "steps_module.hpp"
 #include "store.hpp"
 
@@ -313,6 +314,7 @@ PYBIND11_MODULE(TORCH_EXTENSION_NAME, m) {
       .def_property_readonly("replacement", [](const Backend& b) { return b.world()->replacement; })
       .def_property_readonly("entered", [](const Backend& b) { return b.world()->boundary; });
   bind_steps(m, mask);
+  bind_lane_steps(m);
 }
 
 } // namespace serry

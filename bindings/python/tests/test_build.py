@@ -27,7 +27,7 @@ def package(tmp_path):
     (there / "_src" / "c").mkdir(parents=True)
     shutil.copy(PYTHON / "src/serry/_build.py", there)
     shutil.copytree(PYTHON.parent / "torch", there / "_src/torch")
-    for header in "serry.h", "steps.h":
+    for header in "serry.h", "lanes.h", "steps.h":
         shutil.copy(PYTHON.parent / "c" / header, there / "_src/c")
     compiler = tmp_path / "compiler"
     compiler.write_text(COMPILER)

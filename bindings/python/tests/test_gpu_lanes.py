@@ -299,6 +299,11 @@ def costs(rank, device):
         hook()
         layer.combine(received, ids, weights, handle)[2]()
 
+    def step_without_hooks():
+        received, _, handle, event, _ = layer.buffer.dispatch(x, ids, LIMIT, EXPERTS, use_fp8=False)
+        event.current_stream_wait()
+        layer.buffer.combine(received, ids, weights, handle)[1].current_stream_wait()
+
     def counted(f):
         torch.cuda.synchronize()
         before, files = driver.counts(), []
@@ -311,6 +316,8 @@ def costs(rank, device):
     step()
     nothing, eager = counted(lambda: None)[0], counted(step)[0]
     assert (eager["launches"], eager["waits"]) == (9, nothing["waits"])
+    whole, allocations = counted(step_without_hooks)[0], counted(lambda: [x.new_empty(1) for _ in range(3)])[0]
+    assert whole["calls"] <= allocations["calls"] + whole["launches"] + 4  # each half asks about the capture and the context
     graph = torch.cuda.CUDAGraph(keep_graph=True)
     with torch.cuda.graph(graph):
         step()

@@ -7,7 +7,7 @@ import subprocess
 
 import serry
 from serry import eplb, weights
-from serry.ep import _abi, _lane_steps, _repair
+from serry.ep import _abi, _repair
 
 HEADERS = pathlib.Path(__file__).parents[2] / "c"
 STRUCTURES = {
@@ -32,7 +32,7 @@ def descendants(kind):
 
 def test_no_structure_is_left_out():
     ours = {kind for kind in descendants(ctypes.Structure) if kind.__module__.startswith("serry.")}
-    assert ours - {_abi._Sized, _lane_steps._Arguments} == set(STRUCTURES)  # the latter is a Go type, whose size each call checks
+    assert ours - {_abi._Sized} == set(STRUCTURES)
 
 
 def test_structures_match_the_headers():

@@ -239,6 +239,11 @@ static visit enter(gpu_result* r, uint64_t context, int relax) {
   return v;
 }
 
+static int is_current(uint64_t context) {
+  CUcontext current = NULL;
+  return cu.cuCtxGetCurrent && cu.cuCtxGetCurrent(&current) == CUDA_SUCCESS && current == (CUcontext)context;
+}
+
 static void leave(visit v) {
   CUcontext ours;
   if (v.relaxed) cu.cuThreadExchangeStreamCaptureMode(&v.mode);
@@ -279,7 +284,8 @@ gpu_result gpu_batch(uint64_t context, const gpu_command* commands, uint64_t cou
                      int64_t limit) {
   gpu_result result = {0}, *r = &result;
   uint64_t ran = 0;
-  visit v = enter(r, context, event != 0); // to queue work on a stream disturbs no capture on another
+  // To queue work on a stream disturbs no capture on another, and a program's own thread usually has the context already.
+  visit v = !event && is_current(context) ? (visit){0} : enter(r, context, event != 0);
   while (!r->code && ran < count) {
     const gpu_command* c = &commands[ran];
     run(r, c->op, c->a, c->b, c->c, c->d, c->size ? data + c->at : "", c->size);

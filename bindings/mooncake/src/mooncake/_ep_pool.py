@@ -98,8 +98,12 @@ class Pool:
             self.lanes.reset()
 
     def linked_lanes(self) -> _lanes.Lanes | None:
-        """Returns the lanes if all ranks use theirs."""
-        return self.lanes if self.lanes and (self.world is None or self.session(0).link) else None
+        """Returns the lanes if all ranks have linked theirs."""
+        return self.lanes if self.lanes and (self.world is None or self.session(0).buffer._channel.link) else None
+
+    def lanes_agreed(self) -> bool:
+        """Reports whether the ranks with linked lanes can have a session."""
+        return self.world is None or self.session(0).link is not None
 
     def _forget_world(self) -> None:
         self.world, self._own_world, self._sessions, self._readmission = None, False, {}, Readmission()

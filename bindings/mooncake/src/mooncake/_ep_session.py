@@ -59,13 +59,18 @@ Sizes = tuple[int, Any, Any]
 """The numbers of a dispatch, as its caller counts them: the ranks, the experts, and the most tokens."""
 
 
-def batch_of(x: Any, topk_idx: Any, sizes: Sizes, options: _padded.Options) -> Batch:
-    """Checks the arguments of a dispatch. It raises ValueError."""
+def arguments_of(x: Any, topk_idx: Any, sizes: Sizes, options: _padded.Options) -> tuple[Any, ...]:
+    """Returns the arguments of Batch.padded for a dispatch. It raises ValueError for a bad number of experts."""
     ranks, experts, limit = sizes
     local, rest = divmod(_checks.number("num_experts", experts, 1, _checks.MAX_EXPERTS), ranks)
     if rest:
         raise ValueError(f"num_experts must be a multiple of the {ranks} ranks, but is {experts}")
-    batch: Batch = load().Batch.padded(x, topk_idx, limit, local, ranks, None, None, True, *options)
+    return x, topk_idx, limit, local, ranks, None, None, True, *options
+
+
+def batch_of(x: Any, topk_idx: Any, sizes: Sizes, options: _padded.Options) -> Batch:
+    """Checks the arguments of a dispatch. It raises ValueError."""
+    batch: Batch = load().Batch.padded(*arguments_of(x, topk_idx, sizes, options))
     return batch
 
 

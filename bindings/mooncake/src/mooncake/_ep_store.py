@@ -14,11 +14,22 @@ import torch.distributed as dist
 from serry import _graphs
 from serry._native import load
 from serry._tracing import public
-from serry.ep import EventOverlap, _checks, _eager, _kernels, _lane_steps, _lanes, _low_latency, _padded, _replay, _world
+from serry.ep import EventOverlap, _checks, _eager, _kernels, _lane_steps, _lanes, _low_latency, _replay, _world
 from serry.ep._padded import Hook
 from serry.errors import ranks_of
 
-from ._ep_session import Handle, Session, Sizes, batch_of, capture_dispatch, checked_handle, combine_buffer, size_hint, world_of_one
+from ._ep_session import (
+    Handle,
+    Session,
+    Sizes,
+    arguments_of,
+    batch_of,
+    capture_dispatch,
+    checked_handle,
+    combine_buffer,
+    size_hint,
+    world_of_one,
+)
 from ._group import bits
 
 _MAX_RANKS = 1024
@@ -136,14 +147,13 @@ class StoreBuffer:
                 _lanes.warn(errors.get(peer, f"rank {peer} has the variable off, or has warned that it cannot use it"))
                 self._unmapped.add(peer)
 
-    def _linked_lanes(self, x: Any) -> _lanes.Lanes | None:
-        """Returns the lanes if the active ranks use theirs. A capture waits for no rank, so it forms no session."""
-        if self._lanes is None:
-            return None
+    def _lanes_agreed(self) -> bool:
+        """Reports whether the active ranks use their lanes. A capture waits for no rank, so it forms no session."""
+        assert self._lanes is not None
         self._lanes.check()
-        if _graphs.capturing(x):
-            return None if self._unmapped - self._masked else self._lanes
-        return self._lanes if not self._without_lanes - self._masked and self._lanes.form() else None
+        if _graphs.thread_is_capturing():
+            return not self._unmapped - self._masked
+        return not self._without_lanes - self._masked and self._lanes.form()
 
     def set_tcp_store_group(self, tcp_store_group: dist.Store | None) -> None:
         """Sets the store in which ranks meet from now on. None keeps the last one, which the next dispatch may need."""
@@ -313,11 +323,12 @@ class StoreBuffer:
         stats = cumulative_local_expert_recv_stats, dispatch_wait_recv_cost_stats
         options, later, limit = (use_fp8, round_scale, use_ue8m0, *stats, None), return_recv_hook, num_max_dispatch_tokens_per_rank
         sizes = functools.partial(self._sizes, num_experts, limit)
-        if self._lanes is not None and (lanes := self._linked_lanes(x)):
-            results = _lane_steps.dispatch(
-                lanes, lambda: (batch_of(x, topk_idx, sizes([self.rank]), options), _lane_steps.Watch()), later, 4
-            )
-            if results:
+        if self._lanes is not None and (not (self._unmapped or self._without_lanes) or self._lanes_agreed()):
+
+            def checked_for_kernels() -> tuple[tuple[Any, ...], _lane_steps.Watch]:
+                return arguments_of(x, topk_idx, sizes([self.rank]), options), _lane_steps.UNWATCHED
+
+            if results := _lane_steps.dispatch(self._lanes, checked_for_kernels, self._lanes_agreed, later, async_finish, 4):
                 return results
         if load().capturing(x):
             self._peers("", ())
@@ -366,7 +377,7 @@ class StoreBuffer:
         """Returns (combined_x, event, hook)."""
         arguments = x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out, combine_wait_recv_cost_stats
         may_not_be_eager = self._lanes is not None or load().capturing(x)
-        if may_not_be_eager and (results := _low_latency.combine(_padded.Results(*arguments), self._lanes, self._replay_combine)):
+        if may_not_be_eager and (results := _low_latency.combine(arguments, self._lanes, async_finish, self._replay_combine)):
             return results
         try:
             session = checked_handle(handle).session

@@ -12,11 +12,12 @@ from typing import Any
 import torch
 from serry._native import load
 from serry._tracing import public
-from serry.ep import EventOverlap, _checks, _eager, _lane_steps, _low_latency, _padded, _replay
+from serry.ep import EventOverlap, _checks, _eager, _lane_steps, _low_latency, _replay
+from serry.ep._lanes import Lanes
 from serry.ep._padded import Hook
 
 from ._ep_pool import Pool
-from ._ep_session import Handle, OnLoss, Session, batch_of, capture_dispatch, checked_handle, combine_buffer, size_hint
+from ._ep_session import Handle, OnLoss, Session, arguments_of, batch_of, capture_dispatch, checked_handle, combine_buffer, size_hint
 from ._ep_store import StoreBuffer
 from ._group import Group
 
@@ -72,9 +73,10 @@ class Buffer:
 
     def _watch(self, active_ranks: Any, timeout_us: Any) -> _lane_steps.Watch:
         """Checks the mask and the timeout of a step in kernels."""
-        mask, has_mirror = self._mask(active_ranks), isinstance(self.group, Group)
-        self._pool.note_step(has_mirror and mask is self.group.mirror, _seconds(timeout_us))
-        return _lane_steps.Watch(None if active_ranks is None and not has_mirror else mask, _seconds(timeout_us))
+        has_mirror = isinstance(self.group, Group)
+        mask, seconds = None if active_ranks is None and not has_mirror else self._mask(active_ranks), _seconds(timeout_us)
+        self._pool.note_step(has_mirror and mask is self.group.mirror, seconds)
+        return mask, int(min(seconds, 1e9) * 1e9) if seconds else 0
 
     def _mask(self, active_ranks: Any) -> torch.Tensor:
         """Checks the caller's mask. Elements beyond the group's size are ignored."""
@@ -107,8 +109,13 @@ class Buffer:
         """
         options, later = (use_fp8 is not False, False, False, None, None, None), return_recv_hook
         sizes = num_experts, num_max_dispatch_tokens_per_rank
-        if self._pool.lanes is not None and (results := self._in_kernels(x, topk_idx, active_ranks, sizes, timeout_us, options, later)):
-            return results
+        if self._pool.lanes is not None and (lanes := self._linked_lanes()):
+
+            def checked() -> tuple[tuple[Any, ...], _lane_steps.Watch]:
+                return arguments_of(x, topk_idx, (self.group_size, *sizes), options), self._watch(active_ranks, timeout_us)
+
+            if results := _lane_steps.dispatch(lanes, checked, self._pool.lanes_agreed, later, async_finish):
+                return results
         captured = load().capturing(x)
         try:
             mask, timeout = self._mask(active_ranks), _seconds(timeout_us)
@@ -122,16 +129,10 @@ class Buffer:
         session, record = self._session_for(mask, timeout), functools.partial(_record, self._pool, active_ranks)
         return session.dispatch(x, topk_idx, (self.group_size, *sizes), options, later, record, 5)
 
-    def _in_kernels(
-        self, x: Any, ids: Any, active_ranks: Any, sizes: tuple[int, int], timeout_us: Any, options: _padded.Options, later: bool
-    ) -> _padded.Dispatched | None:
+    def _linked_lanes(self) -> Lanes | None:
         if self._pool.follow(self.group) is not self._world:
             self._start_over()
-        if (lanes := self._pool.linked_lanes()) is None:
-            return None
-        return _lane_steps.dispatch(
-            lanes, lambda: (batch_of(x, ids, (self.group_size, *sizes), options), self._watch(active_ranks, timeout_us)), later
-        )
+        return self._pool.linked_lanes()
 
     def _session_for(self, mask: torch.Tensor, timeout: float | None) -> Session:
         """Returns the session of a dispatch."""
@@ -168,10 +169,10 @@ class Buffer:
     ) -> tuple[torch.Tensor, EventOverlap, Hook | None]:
         """Sums the experts' rows at each token's source, and returns (combined_x, event, hook). Lost ranks become 0 in active_ranks."""
         record = functools.partial(_record, self._pool, active_ranks)
-        arguments = x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out
+        arguments = x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out, None
         if self._pool.lanes is not None or load().capturing(x):
             replay, watch = functools.partial(_replay_combine, timeout_us, record), functools.partial(self._watch, active_ranks, timeout_us)
-            if results := _low_latency.combine(_padded.Results(*arguments), self._pool.lanes, replay, watch):
+            if results := _low_latency.combine(arguments, self._pool.lanes, async_finish, replay, watch):
                 return results
         try:
             session, _, timeout = checked_handle(handle).session, self._mask(active_ranks), _seconds(timeout_us)

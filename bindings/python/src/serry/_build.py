@@ -58,7 +58,7 @@ def source_root() -> tuple[Path, Path | None]:
 def sources(root: Path) -> list[Path]:
     """All files that the adapter is made of, headers included."""
     files = sorted(p for p in (root / "torch").glob("*") if p.suffix in (".cpp", ".hpp"))
-    return [*files, *sorted((root / "c").glob("serry*.h")), root / "c/steps.h"]
+    return [*files, *sorted((root / "c").glob("serry*.h")), root / "c/lanes.h", root / "c/steps.h"]
 
 
 def torch_folder() -> Path:

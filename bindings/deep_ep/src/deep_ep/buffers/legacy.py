@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections.abc import Sequence
 from datetime import timedelta
@@ -14,7 +15,7 @@ from serry._native import load
 from serry._tracing import public
 from serry.ep import _abi, _checks, _kernels
 from serry.ep._lane_steps import LaneHandle
-from serry.ep._padded import PaddedHandle
+from serry.ep._padded import Combined, Dispatched, PaddedHandle
 from serry.ep._readmission import Readmission
 
 #: The seconds after which DeepEP gives a rank up.
@@ -138,22 +139,27 @@ class Buffer(serry.ep.Buffer):
 
     internode_combine = combine
 
-    def low_latency_dispatch(
-        self, x: Any, topk_idx: Any, num_max_dispatch_tokens_per_rank: int, num_experts: int | None = None, *args: Any, **kwargs: Any
-    ) -> Any:
-        """Is serry.ep.Buffer.low_latency_dispatch without the experts of masked ranks."""
-        if load().capturing(x):
-            return super().low_latency_dispatch(x, topk_idx, num_max_dispatch_tokens_per_rank, num_experts, *args, **kwargs)
-        self._readmit()
-        masked = self._masked_experts(num_experts) if self._masked else None
-        handle: Any
-        received, counts, handle, event, hook = super().low_latency_dispatch(
-            x, topk_idx if masked is None else _without(topk_idx, masked), num_max_dispatch_tokens_per_rank, num_experts, *args, **kwargs
+    # These two take their masks from the methods that follow. An override would pass all arguments through a second wrapper.
+    low_latency_dispatch = inspect.unwrap(serry.ep.Buffer.low_latency_dispatch)
+    low_latency_combine = inspect.unwrap(serry.ep.Buffer.low_latency_combine)
+
+    def _dispatch_blocks(
+        self, x: Any, topk_idx: Any, limit: Any, num_experts: Any, options: tuple[Any, ...], return_recv_hook: bool, async_finish: bool
+    ) -> Dispatched:
+        """Leaves out the experts of masked ranks."""
+        masked = None
+        if (self._masked or self._readmission.due) and not load().capturing(x):
+            self._readmit()
+            masked = self._masked_experts(num_experts)
+            topk_idx = _without(topk_idx, masked)
+        received, counts, handle, event, hook = super()._dispatch_blocks(
+            x, topk_idx, limit, num_experts, options, return_recv_hook, async_finish
         )
-        if not isinstance(handle, LaneHandle):
+        if type(handle) is serry.ep.Handle:
             native, handle = handle, LowLatencyHandle(handle._step.fields(0, 0))
             handle.native = native
-        handle.masked = masked
+        if masked is not None:
+            handle.masked = masked
         return received, counts, handle, event, hook
 
     def _renumbering(self, experts: int) -> bytes:
@@ -164,13 +170,16 @@ class Buffer(serry.ep.Buffer):
         """Is serry.ep.Buffer.get_next_low_latency_combine_buffer."""
         return super().get_next_low_latency_combine_buffer(_native(handle))
 
-    def low_latency_combine(self, x: Any, topk_idx: Any, topk_weights: Any, handle: Any, *args: Any, **kwargs: Any) -> Any:
-        """Is serry.ep.Buffer.low_latency_combine without the experts of ranks that are masked now, or were in the dispatch."""
-        if isinstance(handle, LowLatencyHandle) and (self._masked or handle.masked is not None):
-            topk_idx = _without(_without(topk_idx, handle.masked), self._masked_experts(handle[4]))
-        elif isinstance(handle, LaneHandle):  # the kernels apply the present mask
-            topk_idx = _without(topk_idx, handle.masked)
-        return super().low_latency_combine(x, topk_idx, topk_weights, _native(handle), *args, **kwargs)
+    def _combine_blocks(self, arguments: tuple[Any, ...], async_finish: bool) -> Combined:
+        """Leaves out the experts of ranks that are masked now, or were in the dispatch."""
+        x, topk_idx, topk_weights, handle = arguments[:4]
+        if type(handle) is not LaneHandle:
+            if isinstance(handle, LowLatencyHandle) and (self._masked or handle.masked is not None):
+                topk_idx = _without(_without(topk_idx, handle.masked), self._masked_experts(handle[4]))
+            arguments = x, topk_idx, topk_weights, _native(handle), *arguments[4:]
+        elif handle.masked is not None:  # the kernels apply the present mask
+            arguments = x, _without(topk_idx, handle.masked), *arguments[2:]
+        return super()._combine_blocks(arguments, async_finish)
 
     def clean_low_latency_buffer(self, num_max_dispatch_tokens_per_rank: int, hidden: int, num_experts: int) -> None:
         """Waits for all active ranks, as in DeepEP, where this call also detects a loss. Nothing needs cleaning."""

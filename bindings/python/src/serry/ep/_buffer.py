@@ -302,9 +302,15 @@ class Buffer(BufferBase):
         """
         limit, stats = num_max_dispatch_tokens_per_rank, (cumulative_local_expert_recv_stats, dispatch_wait_recv_cost_stats)
         options = self.group_size, rows_per_expert, self._only_on, self._column_major_scales, use_fp8, round_scale, use_ue8m0, *stats, layer
-        if self._lanes is not None and (lanes := self._lanes_for(x)):
-            checked = functools.partial(self._batch_for_kernels, x, topk_idx, limit, num_experts, options)
-            if results := _lane_steps.dispatch(lanes, checked, return_recv_hook):
+        return self._dispatch_blocks(x, topk_idx, limit, num_experts, options, return_recv_hook, async_finish)
+
+    def _dispatch_blocks(
+        self, x: Any, topk_idx: Any, limit: Any, num_experts: Any, options: tuple[Any, ...], return_recv_hook: bool, async_finish: bool
+    ) -> _padded.Dispatched:
+        """Chooses the path of low_latency_dispatch. options are the last arguments of Batch.padded."""
+        if (lanes := self._lanes) is not None and self._tries(lanes):
+            checked = functools.partial(self._for_kernels, x, topk_idx, limit, num_experts, options)
+            if results := _lane_steps.dispatch(lanes, checked, self._lanes_agreed, return_recv_hook, async_finish):
                 return results
         captured = load().capturing(x)
         try:
@@ -313,6 +319,7 @@ class Buffer(BufferBase):
         except ValueError as error:
             if captured:
                 raise
+            use_fp8 = options[4]
             batch, experts = _eager.refused(error, use_fp8), 0
         if not captured:
             return _eager.dispatch(self._channel, batch, experts, return_recv_hook)
@@ -320,11 +327,11 @@ class Buffer(BufferBase):
             raise RuntimeError(_graphs.NOT_A_BREAK)
         return _replay.capture_dispatch(batch, experts, functools.partial(self._replay_dispatch, experts), return_recv_hook)
 
-    def _batch_for_kernels(self, x: Any, ids: Any, limit: Any, experts: Any, options: tuple[Any, ...]) -> tuple[Batch, _lane_steps.Watch]:
+    def _for_kernels(self, x: Any, ids: Any, limit: Any, experts: Any, options: tuple[Any, ...]) -> tuple[Any, _lane_steps.Watch]:
         local, rest = divmod(self._experts(experts), self.group_size)
         if rest:
             raise Unsupported("num_experts is no multiple of the number of ranks")
-        return load().Batch.padded(x, ids, limit, local, *options), _lane_steps.Watch()
+        return (x, ids, limit, local) + options, _lane_steps.UNWATCHED
 
     def _replay_dispatch(self, experts: int, dispatch: _replay.Dispatch) -> None:
         self._readmit()
@@ -370,8 +377,12 @@ class Buffer(BufferBase):
             [tokens, hidden], an event, and the hook or None.
         """
         arguments = x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out, combine_wait_recv_cost_stats
-        may_not_be_eager = self._lanes is not None or load().capturing(x)
-        if may_not_be_eager and (results := _low_latency.combine(_padded.Results(*arguments), self._lanes)):
+        return self._combine_blocks(arguments, async_finish)
+
+    def _combine_blocks(self, arguments: tuple[Any, ...], async_finish: bool) -> _padded.Combined:
+        """Chooses the path of low_latency_combine. The arguments are the fields of a Results."""
+        may_not_be_eager = self._lanes is not None or load().capturing(arguments[0])
+        if may_not_be_eager and (results := _low_latency.combine(arguments, self._lanes, async_finish)):
             return results
         return _eager.combine(self._channel, *arguments)
 

@@ -10,7 +10,7 @@ import torch
 from torch.distributed import DistBackendError
 
 from .. import _graphs
-from . import _abi, _lane_steps, _lanes
+from . import _abi, _lanes
 from ._channel import Channel
 from ._lanes import Lanes, Link
 
@@ -57,7 +57,7 @@ class LaneSetup:
         self._channel.link = link = Link(lanes, self._channel.backend, (1 << self.group_size) - 1)
         if lanes is not None:
             lanes.route(link, self._routes_by_mask)
-            lanes.group = self._channel.group
+            lanes.steps.group = self._channel.group
 
     def _agree_on_lanes(self, lanes: Lanes | None, experts: int) -> None:
         """Is the first comparison of the ranks' settings. It carries the offer, so that this costs no further step."""
@@ -127,7 +127,7 @@ class LaneSetup:
         """Waits for the GPU. If the lanes have stopped, it resets them and raises their error."""
         if self._lanes is None:
             return
-        _lane_steps.finish_all(self._lanes)
+        self._lanes.steps.finish_all()
         self._lanes.drain()
         try:
             self._lanes.check()
@@ -135,21 +135,25 @@ class LaneSetup:
             self._lanes.reset()
             raise
 
-    def _lanes_for(self, x: Any) -> Lanes | None:
-        """Returns the lanes if a dispatch should try them. An eager one forms their session here, so that it can fall back."""
-        if self._lanes is None:
-            return None
+    def _tries(self, lanes: Lanes) -> bool:
+        """Reports whether a dispatch should try the buffer's lanes."""
         if why := self._against_lanes():
             _lanes.warn(why)
-            return None
-        self._lanes.check()
+            return False
         if self._channel.link is None or self._channel.backend.ranks != self.group_size:
-            return None
-        if _graphs.capturing(x) or self._lanes.form():
-            return self._lanes
+            lanes.check()
+            return False
+        return True
+
+    def _lanes_agreed(self) -> bool:
+        """Reports whether the ranks can have a session. Otherwise they fall back for good. A capture waits for no rank."""
+        assert self._lanes is not None
+        self._lanes.check()
+        if _graphs.thread_is_capturing() or self._lanes.form():
+            return True
         self._unlink()
         self._bequeath()
-        return None
+        return False
 
     def _unlink(self) -> None:
         """Falls back for good. A graph that was captured before masks all ranks."""

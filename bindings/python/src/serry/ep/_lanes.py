@@ -13,7 +13,7 @@ import os
 import sys
 import warnings
 import weakref
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.distributed import DistBackendError
@@ -24,14 +24,16 @@ from ..errors import Code
 from . import _abi
 from ._errors import exception, reason
 
+if TYPE_CHECKING:
+    from .._torch import LaneSteps
+
 VARIABLE = "SERRY_EP_KERNELS"
-COUNT = 2
 EVERY_RANK = 255
 
 #: enum serry_lanes_call of lanes.h.
 Call = enum.IntEnum(
     "Call",
-    "WANTED NEW CARD MAP FITS CAN_GROW GROW GROW_LIKE RUN MASK SET_MASKED SKIP CHECK FAIL DRAIN RESET SESSION ROUTE KNOW INVITE"
+    "WANTED NEW CARD MAP FITS OUTGROWN CAN_GROW GROW GROW_LIKE RUN MASK SET_MASKED SKIP CHECK FAIL DRAIN RESET SESSION ROUTE KNOW INVITE"
     " MISSING RETIRE MAP_MEMBERS CLOSE LINK SET_TIMEOUT AGREED UNLINK",
     start=0,
 )
@@ -47,6 +49,9 @@ _dropped: list[Lanes] = []
 class Unsupported(DistBackendError):  # type: ignore[misc]
     """A buffer, a group or a step cannot use the lanes."""
 
+    shape = b""
+    """The serry_lanes_step, if the library has declined a step."""
+
 
 def call(which: Call, handle: int, *arguments: int, data: Any = b"") -> Any:
     """Calls the library from any thread, and returns the four words of its result."""
@@ -54,7 +59,24 @@ def call(which: Call, handle: int, *arguments: int, data: Any = b"") -> Any:
     address, size = (data, len(data)) if isinstance(data, bytes) else (ctypes.byref(data), ctypes.sizeof(data))
     if not _abi.load().serry_lanes(which, handle, words, address, size, error):
         return words
-    raise Unsupported(error.text.decode(errors="replace")) if error.code == Code.UNSUPPORTED else exception(error, False)
+    raise _exception(bytes(error))
+
+
+def _exception(why: bytes | str, shape: bytes = b"") -> Exception:
+    """Returns the exception for the bytes of a serry_error, or for a reason against a step in kernels."""
+    if isinstance(why, str):
+        return Unsupported(why)
+    error = _abi.Error.from_buffer_copy(why)
+    if error.code != Code.UNSUPPORTED:
+        return exception(error, False)
+    declined = Unsupported(error.text.decode(errors="replace"))
+    declined.shape = shape
+    return declined
+
+
+def bits_of(active: torch.Tensor | None) -> int:
+    """Returns the active_ranks of a dispatch as bits. It waits for the GPU."""
+    return EVERY_RANK if active is None else sum(bool(on) << rank for rank, on in enumerate(active[:8].tolist()))
 
 
 def wanted() -> bool:
@@ -123,14 +145,8 @@ class Lanes:
             _dropped.pop().close()
         self.device, self.ranks, self.size = device, ranks, size
         self.handle: int = call(Call.NEW, 0, device.index, rank, ranks, min(size, 1 << 62))[0]
-        self.steps: list[Any] = [None] * COUNT
-        """The step in flight on each lane."""
-        self.streams: list[tuple[Any, bool] | None] = [None] * COUNT
-        """The stream that each lane has used last, and whether that was capturing."""
-        self.active: torch.Tensor | None = None
-        """The active_ranks of the last dispatch."""
-        self.group, self.started = Group("", "", rank, ranks), 0
-        """What a trace says of the steps, and how many Python has begun."""
+        self.steps: LaneSteps = _native.load().LaneSteps(self.handle, device, _exception)
+        self.steps.group = Group("", "", rank, ranks)
         self._owner, self._pid = weakref.ref(owner), os.getpid()
         self._stores: dict[Any, Any] = {}  # the library may use each until the lanes are closed
         weakref.finalize(owner, self.drop).atexit = False
@@ -143,7 +159,7 @@ class Lanes:
     @property
     def may_grow(self) -> bool:
         """No graph and no step has the address of the memory."""
-        return not (self.captured or any(self.steps) or _graphs.thread_is_capturing())
+        return not (self.captured or self.steps.in_flight() or _graphs.thread_is_capturing())
 
     def keep_for_graph(self) -> None:
         _in_graphs[self] = self._owner()
@@ -192,10 +208,6 @@ class Lanes:
             return False
         return True
 
-    def last_mask(self) -> int:
-        """Returns the active_ranks of the last dispatch as bits. It waits for the GPU."""
-        return EVERY_RANK if self.active is None else sum(bool(on) << rank for rank, on in enumerate(self.active[:8].tolist()))
-
     # The peers' memory.
 
     def map_members(self, link: Link) -> None:
@@ -225,7 +237,7 @@ class Lanes:
         """Takes the place of a call with bad arguments: it stops the lanes of all ranks, and raises."""
         self.drain()
         with contextlib.suppress(DistBackendError):
-            self.form(self.last_mask())  # the other ranks may be waiting for a new session
+            self.form(bits_of(self.steps.active))  # the other ranks may be waiting for a new session
         call(Call.FAIL, self.handle, data=reason(error).encode(errors="replace"))
         self.check()
 
@@ -245,7 +257,7 @@ class Lanes:
     def reset(self) -> None:
         """Drains, clears an error with the steps in flight, and makes the next dispatches choose their link again."""
         if self._outside_capture(Call.RESET)[0]:
-            self.steps = [None] * COUNT
+            self.steps.abandon(False)
 
     def set_masked(self, masked: int, lost: int = 0) -> None:
         """Sets the ranks that query reports in any case. A lost one counts until a step has a session with it."""
