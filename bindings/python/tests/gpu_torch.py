@@ -44,11 +44,9 @@ def environment() -> dict[str, str]:
     if gpu_driver.REAL:
         assert torch.cuda.is_available(), "SERRY_TEST_GPU is set, and torch finds no GPU"
         return {}
-    if not hasattr(torch.Stream, "native_handle"):
-        pytest.skip("this torch has no Stream.native_handle, which the test bed needs")
     if not (Path(torch.__file__).parents[1] / "nvidia/cu13/include/crt").exists():
         pytest.skip("the test bed needs torch for CUDA 13, and nvidia-cuda-crt")
-    operators = _compiled("operators.cpp", "-lc10", "-ltorch_cpu")
+    operators = _compiled("operators.cpp", "-lc10", "-lc10_cuda", "-ltorch_cpu")
     return gpu_driver.environment() | {"LD_PRELOAD": _compiled("runtime.cpp"), "SERRY_TEST_TORCH_OPERATORS": operators}
 
 
@@ -79,16 +77,40 @@ def delay(stream: torch.Stream) -> None:
             torch.cuda._sleep(50_000_000)
 
 
+def handle(stream: torch.Stream) -> int:
+    """Returns the CUstream. Older versions of torch have no Stream.native_handle."""
+    return torch.cuda.Stream(stream_id=stream.stream_id, device_index=stream.device_index, device_type=stream.device_type).cuda_stream
+
+
+def new_stream(device: torch.device) -> torch.Stream:
+    """Returns a stream for a test that holds one. Those of torch's pool outnumber the hardware queues, so they may share serry's."""
+    return torch.cuda.ExternalStream(driver(device.index).stream(), device)
+
+
 def hold(stream: torch.Stream) -> Callable[[], None]:
-    """Stops a stream, and returns the function that lets it go on."""
-    return driver(stream.device.index).hold(stream.native_handle)
+    """Stops a stream, and returns the function that lets it go on. Until then, the first launch of any kernel of torch's would hang."""
+    return driver(stream.device.index).hold(handle(stream))
+
+
+def poisoner(device: torch.device) -> Callable[[], None]:
+    """Returns a function that gives the process's context a sticky error, also beside a held stream: a kernel fails an assertion."""
+    stream = new_stream(device)
+
+    def read(index: int) -> None:
+        with stream:
+            torch.zeros(1, device=device)[torch.full((1,), index, device=device)]
+            stream.synchronize()
+
+    def poison() -> None:
+        with contextlib.suppress(RuntimeError):
+            read(7)
+
+    read(0)  # loads the kernels
+    return poison
 
 
 def poison(device: torch.device) -> None:
-    """Gives the process's context a sticky error: a kernel fails an assertion."""
-    with contextlib.suppress(RuntimeError), torch.Stream(device) as stream:
-        torch.zeros(1, device=device)[torch.full((1,), 7, device=device)]
-        stream.synchronize()
+    poisoner(device)()
 
 
 class BreakableGraph:

@@ -7,6 +7,7 @@ import pathlib
 import signal
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import gpu_torch
@@ -121,7 +122,9 @@ def test_collectives_of_a_group_see_earlier_results_without_wait(run):
 
 
 def behind_a_long_kernel(rank, device):
-    stream = torch.accelerator.current_stream()
+    stream, reader = gpu_torch.new_stream(device), gpu_torch.new_stream(device)
+    torch.cuda.set_stream(stream)
+    dist.all_reduce(late(torch.ones(8), device)[::2])  # torch loads its own kernels at their first use
     for view in slice(None), slice(None, None, 2):
         t = late(torch.ones(8), device)[view]
         release = gpu_torch.hold(stream)
@@ -132,7 +135,7 @@ def behind_a_long_kernel(rank, device):
         release_later = gpu_torch.hold(stream)  # what is enqueued afterwards does not delay it
         release()
         work.wait()
-        with torch.Stream(device):
+        with reader:
             assert t.cpu().eq(2).all()
         release_later()
         address = t.data_ptr()
@@ -218,12 +221,22 @@ def test_futures_order_their_callbacks_streams(run):
     run(futures, 2)
 
 
+def sees_a_capture(stream, t):
+    from serry import _graphs
+
+    with stream:
+        return _graphs.capturing(t)
+
+
 def refusals(rank, device):
     t, out = late(torch.ones(4), device), late(torch.ones(8), device)
     with torch.cuda.graph(torch.cuda.CUDAGraph()):
         for call in lambda: dist.all_reduce(t), lambda: dist.all_reduce(t[::2], async_op=True):
             with pytest.raises(RuntimeError, match="VLLM_USE_BREAKABLE_CUDAGRAPH=1.*--cuda-graph-backend-decode breakable"):
                 call()
+        stream = torch.cuda.current_stream()
+        with ThreadPoolExecutor(1) as thread:  # it has no current context
+            assert thread.submit(sees_a_capture, stream, t).result()
     with gpu_torch.BreakableGraph(), pytest.raises(RuntimeError, match="cudagraph_mode=NONE.*--cuda-graph-backend-decode disabled"):
         dist.isend(t, 1 - rank)
     backend = dist.group.WORLD._get_backend(device)
@@ -271,10 +284,12 @@ never_freed = []  # after a sticky error, torch's allocator aborts the process w
 def poisoned(rank, device):
     def fail(t):
         never_freed.append(t)
-        release = gpu_torch.hold(torch.accelerator.current_stream())
-        work = dist.all_reduce(t, async_op=True)
-        work.get_future()
-        gpu_torch.poison(device)
+        stream, poison = gpu_torch.new_stream(device), gpu_torch.poisoner(device)
+        release = gpu_torch.hold(stream)
+        with stream:
+            work = dist.all_reduce(t, async_op=True)
+            work.get_future()
+        poison()
         release()
         with pytest.raises(RuntimeError, match="CUDA_ERROR_(ILLEGAL_ADDRESS|ASSERT)"):
             work.wait()

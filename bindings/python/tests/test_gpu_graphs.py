@@ -369,6 +369,8 @@ def test_collectives_are_breaks(run, backend, engine):  # noqa: F811
 
 def layers_share_memory(rank, device):
     layer, inputs, pool = Layer("mooncake elastic", rank, device), on(device, batch(rank, LIMIT)), torch.cuda.graph_pool_handle()
+    with gpu_torch.BreakableGraph(pool) as first:  # torch 2.11 keeps two small tensors while any graph exists
+        pass
     start = torch.cuda.memory_allocated()
     with gpu_torch.BreakableGraph(pool) as empty:
         pass
@@ -381,7 +383,7 @@ def layers_share_memory(rank, device):
     graph.replay()
     handle = layer.dispatch(*inputs[:2])[2]
     assert torch.cuda.memory_allocated() - before <= out.nbytes + 1024, "an eager handle keeps its rows allocated"
-    del handle, empty
+    del handle, first, empty
 
 
 def test_breaks_and_handles_keep_no_rows(run):  # noqa: F811

@@ -9,6 +9,7 @@
 
 // These are in the driver's controls.cpp.
 extern "C" CUresult serry_test_launch(CUstream stream, bool (*run)(void*), void (*destroy)(void*), void* argument);
+extern "C" CUresult serry_test_load_lazily();
 extern "C" uint64_t serry_test_backing(uint64_t address, uint64_t size);
 
 namespace bed {

@@ -8,10 +8,12 @@
 #include <ATen/ops/from_blob.h>
 #include <c10/core/InferenceMode.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
+#include <c10/cuda/CUDAStream.h>
 #include <cuda_runtime_api.h>
 #include <torch/library.h>
 
 #include <cstring>
+#include <mutex>
 #include <set>
 
 #include "launch.hpp"
@@ -90,6 +92,25 @@ void check(int code) { TORCH_CHECK(code == 0, "CUDA error: ", cudaGetErrorString
 
 bool is_written(const c10::Argument& argument) { return argument.alias_info() && argument.alias_info()->isWrite(); }
 
+// is_memcpy reports whether torch would leave a call to cudaMemcpyAsync.
+bool is_memcpy(const c10::FunctionSchema& schema, c10::ArrayRef<c10::IValue> arguments) {
+  if (schema.name() != "aten::copy_") return false;
+  const auto &to = arguments[0].toTensor(), &from = arguments[1].toTensor();
+  return to.dtype() == from.dtype() && to.numel() == from.numel() && to.is_contiguous() && from.is_contiguous();
+}
+
+// load_at_first_use loads a kernel as CUDA does by default. An operator has one for each combination of its tensors' types.
+void load_at_first_use(const c10::FunctionSchema& schema, c10::ArrayRef<c10::IValue> arguments) {
+  static auto& mutex = *new std::mutex;
+  static auto& loaded = *new std::set<std::string>;
+  if (is_memcpy(schema, arguments)) return;
+  std::string kernel = schema.name();
+  for (const auto& argument : arguments)
+    if (argument.isTensor() && argument.toTensor().defined()) kernel += c10::str(" ", argument.toTensor().dtype());
+  const std::lock_guard lock(mutex);
+  if (loaded.insert(kernel).second) check(serry_test_load_lazily());
+}
+
 // run_on_host is the CUDA kernel of every operator. It finds the shapes of the results by a trial on zeros. If they depend on the values,
 // the trial uses those, and so waits for the stream as the real operator does.
 void run_on_host(const c10::OperatorHandle& op, Stack* stack) {
@@ -97,7 +118,7 @@ void run_on_host(const c10::OperatorHandle& op, Stack* stack) {
   const Stack arguments = torch::jit::pop(*stack, schema.arguments().size());
   const auto device = device_of(arguments);
   const c10::DeviceGuard guard(device);
-  const auto stream = static_cast<CUstream>(c10::impl::VirtualGuardImpl(at::kCUDA).getStream(device).native_handle());
+  const CUstream stream = c10::cuda::getCurrentCUDAStream(device.index()).stream();
   const bool waits = needs_values(op, arguments);
   if (waits) check(cudaStreamSynchronize(stream));
 
@@ -127,6 +148,7 @@ void run_on_host(const c10::OperatorHandle& op, Stack* stack) {
     }
   }
   check(cudaSetDevice(device.index()));
+  load_at_first_use(schema, arguments);
   check(bed::launch(stream, [op, aliases = all_for_cpu(arguments, alias), targets] {
     const Stack values = call(op, aliases);
     const c10::InferenceMode without_autograd;

@@ -26,8 +26,9 @@
 // SERRY_CUDA_DRIVER to the path that build.sh prints.
 //
 // The tests of torch use its real CUDA build, with its allocator, streams and graphs. A stand-in takes the place of
-// the CUDA runtime, and torch's CPU kernels that of its CUDA kernels (bindings/python/tests/gpu_bed). make test-long
-// adds kills, mutations, and the graph classes of vLLM and SGLang.
+// the CUDA runtime, and torch's CPU kernels that of its CUDA kernels (bindings/python/tests/gpu_bed). As with CUDA's lazy
+// loading, the first launch of each of those kernels waits while a stream is held. Hardware queues are not simulated, so a
+// held stream never delays another one. make test-long adds kills, mutations, and the graph classes of vLLM and SGLang.
 //
 // On hardware, make test-gpu reports the findings of serry doctor --ep-kernels, the tests on the real driver, and
 // times. Those include a step replayed from a graph, with breaks and in kernels.

@@ -1,4 +1,6 @@
 // What tests in Go, C and Python call to inspect and disturb the test driver.
+#include <algorithm>
+
 #include "memory.h"
 
 using namespace sim;
@@ -22,6 +24,17 @@ EXPORT CUresult serry_test_launch(CUstream stream, bool (*run)(void*), void (*de
   const std::shared_ptr<void> kept(argument, destroy);
   ENTER(kContext);
   return enqueue(stream, {{}, [=] { return run(kept.get()) ? CUDA_SUCCESS : CUDA_ERROR_ASSERT; }});
+}
+
+// serry_test_load_lazily stands for the load of a program's kernel at its first launch, which waits for all work in the context. It
+// only waits until no stream is held, and runs no work, because that would hide the missing waits which late work is meant to show.
+EXPORT CUresult serry_test_load_lazily() {
+  ENTER(kContext);
+  const auto is_held = [](const std::shared_ptr<Stream>& s) {
+    return s->context == current() && std::ranges::any_of(s->pending, [](const Operation& o) { return o.gate && !*o.gate; });
+  };
+  while (std::ranges::any_of(state.busy, is_held)) state.gates.wait_for(state.mutex, std::chrono::milliseconds(1));
+  return CUDA_SUCCESS;
 }
 
 // serry_test_work puts work on a stream of the current context that ends so many nanoseconds from now.
