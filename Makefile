@@ -110,7 +110,7 @@ test-devices: ## test the store on NVMe over TCP and on a DAX device, in an emul
 test-gpu: ## test on this host's GPUs, compare with NCCL, DeepEP and Mooncake, and write build/gpu-report.txt; fails without a GPU
 	@go run ./scripts/gpus.go
 	@$(submake) gpu-checks; status=$$?; \
-		{ scripts/summary.sh; cat $(CHECK_DIR)/gpu-host.log $(CHECK_DIR)/gpu-bench.log $(CHECK_DIR)/gpu.log; } >build/gpu-report.txt 2>&1; \
+		{ scripts/summary.sh; cat $(addprefix $(CHECK_DIR)/gpu-,host.log bench.log go.log python.log faults.log); } >build/gpu-report.txt 2>&1; \
 		echo "test-gpu: please send us build/gpu-report.txt"; exit $$status
 
 race: ## run the short tests of all packages with goroutines under the race detector (needs gcc)

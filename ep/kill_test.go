@@ -160,17 +160,28 @@ func TestGPUThroughKillAndReplacement(t *testing.T) {
 	throughKillAndReplacement(t, true)
 }
 
+// runGroup runs a group of cases as a subtest. On real GPUs the groups run at once, because a case mostly waits for the driver to create
+// and destroy the contexts of its processes.
+func runGroup(t *testing.T, name string, cases func(t *testing.T)) {
+	t.Run(name, func(t *testing.T) {
+		if gputest.Real() {
+			t.Parallel()
+		}
+		cases(t)
+	})
+}
+
 func throughKillAndReplacement(t *testing.T, onGPU bool) {
 	if testing.Short() {
 		t.Skip("starts processes")
 	}
 	for policy, layout := range []Layout{Fail: Flat, Rerun: Padded, Continue: PerRank} {
-		for namespaces := 1; namespaces <= 2; namespaces++ {
-			t.Run(fmt.Sprintf("policy %d/%d namespaces", policy, namespaces), func(t *testing.T) {
-				cfg := Config{Experts: 16, TopK: 4, Hidden: 256, MaxTokens: 40, DType: BF16, FP8: true, Policy: Policy(policy), Layout: layout, GPU: onGPU}
-				killAndReplace(t, newArgs{Config: cfg, Tokens: 40}, namespaces)
-			})
-		}
+		cfg := Config{Experts: 16, TopK: 4, Hidden: 256, MaxTokens: 40, DType: BF16, FP8: true, Policy: Policy(policy), Layout: layout, GPU: onGPU}
+		runGroup(t, fmt.Sprint("policy ", policy), func(t *testing.T) {
+			for namespaces := 1; namespaces <= 2; namespaces++ {
+				t.Run(fmt.Sprintf("%d namespaces", namespaces), func(t *testing.T) { killAndReplace(t, newArgs{Config: cfg, Tokens: 40}, namespaces) })
+			}
+		})
 	}
 }
 
@@ -188,22 +199,27 @@ func withKillsAtFaultPoints(t *testing.T, onGPU bool) {
 	points := []string{faultpoint.EPDispatchEncode, faultpoint.EPDispatchWait, faultpoint.EPCombineEncode, faultpoint.EPCombineWait,
 		faultpoint.SealBefore, faultpoint.SealAfter, faultpoint.DecideBefore, faultpoint.DecideAfter, faultpoint.PullAfter, faultpoint.ReturnBefore}
 	for l, links := range []string{"auto", "tcp"} {
-		for i, point := range points {
-			t.Run(links+"/"+point, func(t *testing.T) {
+		runGroup(t, links, func(t *testing.T) {
+			for i, point := range points {
 				cfg := Config{Experts: 9, TopK: 3, Hidden: 64, Policy: Policy((i + l) % 3), GPU: onGPU}
-				a := newArgs{Size: 3, Dir: t.TempDir(), Links: links, Config: spread(t, cfg, 3), Tokens: 6, Steps: 8, Epoch: 2}
-				var ps []*harness.Proc
-				for a.Rank = range a.Size {
-					if victim := a; a.Rank == i%a.Size {
-						victim.Point = point
-						victim.start(t)
-					} else {
-						ps = append(ps, a.start(t))
-					}
-				}
-				outcomes := survivorsAgree(t, ps)
-				require.Equal(t, cfg.Policy == Fail, strings.Contains(outcomes, "lost"), outcomes)
-			})
+				t.Run(point, func(t *testing.T) { killAtFaultPoint(t, cfg, links, i%3, point) })
+			}
+		})
+	}
+}
+
+// killAtFaultPoint runs three ranks, one of which dies at a fault point.
+func killAtFaultPoint(t *testing.T, cfg Config, links string, victim int, point string) {
+	a := newArgs{Size: 3, Dir: t.TempDir(), Links: links, Config: spread(t, cfg, 3), Tokens: 6, Steps: 8, Epoch: 2}
+	var ps []*harness.Proc
+	for a.Rank = range a.Size {
+		if dying := a; a.Rank == victim {
+			dying.Point = point
+			dying.start(t)
+		} else {
+			ps = append(ps, a.start(t))
 		}
 	}
+	outcomes := survivorsAgree(t, ps)
+	require.Equal(t, cfg.Policy == Fail, strings.Contains(outcomes, "lost"), outcomes)
 }

@@ -148,15 +148,27 @@ check-devices:
 check-rdma:
 	$(step) 120m scripts/rdma-test.sh $(RDMAPARTS)
 
-# The tests that make test runs on the simulated CUDA driver. Those that need its counters or injected failures skip. Ranks of a test
-# may share a GPU, so a stream that the test holds must not share its hardware queue.
-check-gpu: export SERRY_TEST_GPU = 1
-check-gpu: export CUDA_DEVICE_MAX_CONNECTIONS = 32
+# The tests that make test runs on the simulated CUDA driver, and the long ones in Python. Those that need its counters or injected
+# failures skip. They spend most of their time starting processes and waiting for each other, so Go's and each Python file run at once.
+gpu_packages = $(filter ./internal/compute/gpu% ./device/cuda %/selftest,$(call having,gpu/gputest"))
+gpu_files = $(shell grep -l 'mark\.gpu' bindings/python/tests/test_*.py bindings/mooncake/tests/test_*.py)
+on_gpus = env SERRY_TEST_GPU=1
+
 check-gpu:
-	$(call gotest,60m,-timeout 30m -count 1 -tags faultpoint,$(call having,gpu/gputest"))
-	$(call gotest,60m,-timeout 55m -count 1 -tags 'long faultpoint' -run GPUFaults,./cmd/serry/internal/chaos)
-	$(call pytest,30m,gpu,bindings/python/tests)
-	$(call pytest,30m,gpu,bindings/mooncake/tests)
+	+@printf '%s\n' check-gpu-go $(addprefix gpu-python/,$(gpu_files)) | xargs -n 1 -P 6 $(submake)
+
+check-gpu-go:
+	$(call gotest,20m,-timeout 15m -count 1 -tags faultpoint,$(gpu_packages),$(on_gpus))
+	$(call gotest,20m,-timeout 15m -count 1 -tags faultpoint -run 'GPU|Relay|Unsummed',$(filter-out $(gpu_packages),$(call having,gpu/gputest")),$(on_gpus))
+
+gpu-python/%: export SERRY_TEST_GPU = 1
+gpu-python/%: step = @scripts/step.sh gpu-python
+gpu-python/%:
+	$(call pytest,20m,gpu,$(dir $*),$*)
+
+# The same faults as in check-gpu, twenty times as many.
+check-gpu-faults:
+	$(call gotest,60m,-timeout 55m -count 1 -tags 'long faultpoint' -run GPUFaults,./cmd/serry/internal/chaos,$(on_gpus))
 
 check-gpu-host:
 	$(step) 30m scripts/gpu-host.sh
@@ -177,7 +189,7 @@ check-gpu-bench:
 	$(step) 10m --accept 77 $(PEER_PYTHON) $(gpu_steps) transfer --theirs
 
 gpu-checks:
-	$(call checks,$(addprefix check-,python gpu-host gpu gpu-bench) STRICT=1)
+	$(call checks,$(addprefix check-,python gpu-host gpu gpu-faults gpu-bench) STRICT=1)
 
 # Go tests.
 

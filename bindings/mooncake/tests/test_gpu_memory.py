@@ -22,6 +22,7 @@ def on_gpu(engine, seed=None):
     return address
 
 
+@pytest.mark.gpu
 def test_gpu_blocks_between_engines(pool):
     a, b = (pool.engine(**gpu_driver.environment()) for _ in range(2))
     source, back, remote = on_gpu(a, 1), a.gpu_alloc(SIZE), on_gpu(b)
@@ -41,6 +42,7 @@ def test_gpu_blocks_between_engines(pool):
     assert a.register_memory(a.alloc(8), 8, "hip:0") == -1
 
 
+@pytest.mark.gpu
 def test_bytes_of_a_gpu_buffer(pool):
     a = pool.engine(**gpu_driver.environment())
     address = on_gpu(a)
@@ -50,6 +52,7 @@ def test_bytes_of_a_gpu_buffer(pool):
     assert "was it freed" in a.log()
 
 
+@pytest.mark.gpu
 def test_gpu_transfers_wait_for_their_stream(pool):
     a, b = (pool.engine(**gpu_driver.environment()) for _ in range(2))
     remote = on_gpu(b)
@@ -78,6 +81,7 @@ def test_gpu_memory_with_mooncake_itself(pool):
     assert ours.gpu_digest(back, SIZE) == ours.digest(ours.alloc(SIZE, 2), SIZE)
 
 
+@pytest.mark.gpu
 def test_gpu_buffers_in_the_store(pool):
     pool.start_master()
     pool.owner()

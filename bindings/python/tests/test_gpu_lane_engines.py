@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 from engine_graphs import mocked, real
 from test_gpu_graphs import batch, die, experts_of, load, on
-from test_gpu_lanes import EXPERTS, LIMIT, LOCAL, ON, RANKS, a_gpu_for_each_rank, captured, without  # noqa: F401
+from test_gpu_lanes import EXPERTS, LIMIT, LOCAL, ON, RANKS, captured, without
 
 pytestmark = [pytest.mark.serry, pytest.mark.gpu, pytest.mark.long]
 
@@ -45,6 +45,7 @@ class Engine:
 
     def start(self):
         self.forward()
+        self.masked()  # its kernels cannot be loaded later, beside a held stream
         self.graph, self.outputs = captured(self.forward)
 
     def check(self, lost=(), masked=None):

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from test_gpu import member, run  # noqa: F401
 from test_gpu_graphs import die, meet, store
-from test_gpu_lanes import ON, RANKS, Layer, a_gpu_for_each_rank, captured  # noqa: F401
+from test_gpu_lanes import ON, RANKS, Layer, captured
 
 pytestmark = [pytest.mark.serry, pytest.mark.gpu]
 

@@ -20,16 +20,9 @@ from test_gpu_graphs import batch, die, expected, experts_of, load, meet, on, st
 
 pytestmark = [pytest.mark.serry, pytest.mark.gpu]
 
-ON = {"SERRY_EP_KERNELS": "on", "SERRY_TEST_CUDA_MAPPING_WAITS": "1"}
+ON = {"SERRY_EP_KERNELS": "on", "SERRY_EP_SHARE_GPU": "on", "SERRY_TEST_CUDA_MAPPING_WAITS": "1"}
 RANKS, LOCAL, HIDDEN, LIMIT, BYTES = 3, 2, 512, 8, 1 << 20
 EXPERTS = RANKS * LOCAL
-
-
-@pytest.fixture(autouse=True)
-def a_gpu_for_each_rank(request):
-    needed = 8 if "deepseek" in request.node.name else RANKS
-    if gpu_torch.gpu_driver.REAL and torch.cuda.device_count() < needed:
-        pytest.skip(f"needs {needed} GPUs with NVLink")
 
 
 class Graph(torch.cuda.CUDAGraph):
