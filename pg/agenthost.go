@@ -24,7 +24,7 @@ func (h worldHost) Close(epoch uint64, groups []uint64) (ds []fault.GroupDone) {
 	w.promisedEpoch = epoch
 	for _, id := range groups {
 		if l := w.proc.lanes.get(id); l != nil {
-			ds = append(ds, l.close())
+			ds = append(ds, l.report())
 			continue
 		}
 		g := w.groups.get(id)
@@ -53,8 +53,6 @@ func (h worldHost) Reopen(installed uint64, groups []uint64) {
 	for _, id := range groups {
 		if g := h.groups.get(id); g != nil && !g.quitting.departed.Load() {
 			g.comm.Reopen(installed)
-		} else if l := h.proc.lanes.get(id); l != nil {
-			l.Reopen()
 		}
 	}
 }

@@ -81,10 +81,13 @@ func (t *laneTable) remove(owner *Group, err error) {
 	t.list.Store(&kept)
 }
 
-// close reports only this rank's progress, because its neighbours' pages are private.
-func (l *lane) close() fault.GroupDone {
-	done := []fault.Done{{Slot: l.owner.proc.rank, Seq: l.Close()}}
-	return fault.GroupDone{Group: l.id, Issued: l.Progress().Arrived, Done: done}
+// report is a lane's part of a promise. A lane needs no cut, so this rank speaks for all, and the view change waits for none.
+func (l *lane) report() fault.GroupDone {
+	d := fault.GroupDone{Group: l.id, Issued: l.Progress().Arrived}
+	for _, rank := range l.owner.worldRanks {
+		d.Done = append(d.Done, fault.Done{Slot: rank})
+	}
+	return d
 }
 
 func (t *laneTable) install(in *fault.Install) {
@@ -104,7 +107,7 @@ func (t *laneTable) install(in *fault.Install) {
 		for _, m := range in.View.Members {
 			active.Add(m.Slot)
 		}
-		l.Install(in.View.Epoch, c.Seq, active.Minus(c.Absent), c.Fail)
+		l.Install(in.View.Epoch, active.Minus(c.Absent), c.Fail)
 	}
 }
 
@@ -128,6 +131,7 @@ func (t *laneTable) watch(now time.Duration) {
 		if p.Arrived != l.arrived {
 			l.arrived, l.waited, l.lastAsked = p.Arrived, stopwatch{}, 0
 			t.proc.probation.countOperation()
+			l.Watch(t.proc.probation.isOn())
 		}
 		if p.Missing.Empty() {
 			continue
@@ -172,6 +176,7 @@ func (p epPort) SetLanes(ctx context.Context, tag uint64, lanes ...epport.Lane) 
 		t.remove(g, ErrClosed)
 		for i, l := range lanes {
 			id, epoch := wire.Hash(wire.Hash(g.id, tag), uint64(i))|laneBit|1, g.views.epoch()
+			l.Watch(g.proc.probation.isOn())
 			t.list.Store(new(append(slices.Clone(t.all()), &lane{Lane: l, id: id, owner: g})))
 			group := fault.Group{ID: id, Slots: slots.Of(g.worldRanks...), Absent: g.quitting.absent, Version: epoch}
 			g.proc.agent.Step(fault.Created{Group: group, Epoch: epoch})

@@ -26,27 +26,24 @@ OPTIONS = ["--gpu-architecture=compute_70", "--std=c++17", "--fmad=false", "--ft
 ARCHITECTURES = ["sm_80", "sm_90", "sm_100"]
 
 # In a kernel of the lanes, every path from the first access to the second must have a fence. "entry" stands for the accesses
-# of earlier kernels, and "ret" for those of later ones. litmus/README.md has the reasons.
+# of earlier kernels, and "ret" for those of later ones. litmus/README.md has the reasons. The fence of a rank that is alone need
+# not have system scope.
+STEP = ["ld staged < atom publish", "ld staged < st sealed", "ld staged < st flag", "ld flag < st decided", "ld seal < ld own"]
 FENCED = {
-    "seal": ["entry < st seal", "entry < st kept", "entry < st withdrawal", "entry < st request"],
-    "gate": [
-        "st completing < ld decision",
-        "entry < ld decision",
-        "ld seal < ld decision",
-        "ld control < ld last",
-        "ld decision < ld last",
+    "dispatch": [
+        *STEP,
         "ld granted < ld page",
-        "ld page < st seal",
-        "entry < st seal",
-        "entry < st withdrawal",
-        "entry < st request",
-        "st drop < ret",
-        "st unkept < ret",
+        "ld page < atom publish",
+        "st arrived < st request",
+        "st outbox < st decided",
         "st part < ret",
     ],
-    "check": ["entry < ld part", "ld part < st withdrawal"],
-    "command": ["entry < st withdrawal", "entry < ld reader", "st withdrawal < ld reader", "entry < st restart"],
+    "combine": [*STEP, "atom summed < ld part"],
+    "command": ["entry < st restart"],
 }
+# For these, a fence within the GPU is enough.
+FENCED_ON_GPU = {"dispatch": ["entry < red staged"], "combine": ["entry < red staged", "entry < atom summed"]}
+FENCES = {"fence.acq_rel.sys;": "fence", "fence.acq_rel.gpu; // alone": "fence", "fence.acq_rel.gpu;": "fence on the GPU"}
 
 
 def install_tools() -> None:
@@ -85,8 +82,8 @@ def accesses(ptx: str, kernel: str) -> tuple[list[str], list[list[int]]]:
     lines = [line.strip() for line in ptx.split(f".entry serry_lane_{kernel}(")[1].split("\n}")[0].splitlines()]
     names, successors = [], []
     for i, line in enumerate(lines):
-        access = re.fullmatch(r"(ld|st)\.relaxed\.sys\..*// (\w+)", line)
-        names.append(" ".join(access.groups()) if access else {"fence.sc.sys;": "fence", "ret;": "ret"}.get(line, "" if i else "entry"))
+        access = re.fullmatch(r"(ld|st|atom|red)\.(?:relaxed|acquire)\..*// (\w+)", line)
+        names.append(" ".join(access.groups()) if access else (FENCES | {"ret;": "ret"}).get(line, "" if i else "entry"))
         targets = [lines.index(f"{label}:") for label in re.findall(r"\bbra\S*\s+(\S+);", line)]
         goes_on = i + 1 < len(lines) and not line.startswith(("bra", "ret", "trap"))
         successors.append(targets + [i + 1] * goes_on)
@@ -108,19 +105,13 @@ def reached(names: list[str], successors: list[list[int]], start: str, stops: se
 def broken_orderings(ptx: str) -> list[str]:
     """Return the orderings that the PTX of the lanes does not keep."""
     broken = []
-    for kernel, rules in FENCED.items():
-        names, successors = accesses(ptx, kernel)
-        for rule in rules:
-            first, second = rule.split(" < ")
-            if not {first, second} <= set(names) or second in reached(names, successors, first, {"fence"}):
-                broken.append(f"{kernel}: {rule}")
-    names, successors = accesses(ptx, "gate")
-    named = set(names) - {""}
-    steps = [reached(names, successors, start, named - {"fence"}) for start in ("st completing", "ld decision")]
-    if steps != [{"fence", "ld decision"}, {"ld seal"}]:
-        broken.append("gate: announce, fence, and then load the control word and the seals")
-    if "fence" not in reached(*accesses(ptx, "command"), "ld reader", {"st answer"}):
-        broken.append("command: a fence between the two scans for readers")
+    for all_rules, fences in (FENCED, {"fence"}), (FENCED_ON_GPU, {"fence", "fence on the GPU"}):
+        for kernel, rules in all_rules.items():
+            names, successors = accesses(ptx, kernel)
+            for rule in rules:
+                first, second = rule.split(" < ")
+                if not {first, second} <= set(names) or second in reached(names, successors, first, fences):
+                    broken.append(f"{kernel}: {rule}")
     return broken
 
 

@@ -4,12 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/serry-project/serry/internal/base/bug"
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 )
@@ -59,7 +59,11 @@ func New(d *gpu.Device, rank, ranks int, resultBytes uint64) (_ *Buffer, err err
 		return nil, err
 	}
 	b.batch = b.stream.NewBatch()
-	if b.kernels, err = kernels.NewLanes(b.batch); err != nil {
+	sharers := 1
+	if knob.EPShareGPU.Value() {
+		sharers = ranks
+	}
+	if b.kernels, err = kernels.NewLanes(b.batch, sharers); err != nil {
 		return nil, err
 	}
 	if b.host, err = d.Pinned(pinnedBytes); err != nil {
@@ -202,7 +206,7 @@ func (b *Buffer) leaveIfBroken(err error) error {
 	return err
 }
 
-// Drain implements GPU. It also unmaps the outboxes of dead ranks that no session needs any more.
+// Drain waits for all work on the GPU. It also unmaps the outboxes of dead ranks that no session needs any more.
 func (b *Buffer) Drain() error {
 	var limit time.Duration
 	b.locked(func() { limit = 2 * (time.Duration(b.pinned.mailboxes[0].Timeout.Load()) + grace) })
@@ -220,11 +224,13 @@ func (b *Buffer) Drain() error {
 	return nil
 }
 
+var noRanks [Count]uint8
+
 // command runs a command on both lanes of an idle GPU, and returns their answers.
-func (b *Buffer) command(c kernels.Command, ranks uint8) (answers [Count]uint64, err error) {
+func (b *Buffer) command(c kernels.Command, ranks [Count]uint8) (answers [Count]uint64, err error) {
 	err = b.launch(b.stream.Handle(), func() {
-		for _, lane := range b.lanes {
-			b.kernels.Command(lane, c, ranks)
+		for i, lane := range b.lanes {
+			b.kernels.Command(lane, c, ranks[i])
 		}
 	})
 	if err == nil {
@@ -244,8 +250,27 @@ func (b *Buffer) Skip(ranks uint8) error {
 		return err
 	}
 	b.skipped.Store(uint32(ranks))
-	_, err := b.command(kernels.Skip, ranks)
+	_, err := b.command(kernels.Skip, [Count]uint8{ranks, ranks})
 	return err
+}
+
+// Pause implements GPU.
+func (b *Buffer) Pause(s *Session) (inFlight int, err error) {
+	if err := b.Drain(); err != nil {
+		return 0, err
+	}
+	phases, err := b.command(kernels.Pause, noRanks)
+	if errors.Is(err, errClosed) {
+		return 0, nil
+	}
+	b.locked(func() {
+		for lane, phase := range phases {
+			if phase != 0 && b.held[lane] == s {
+				inFlight++
+			}
+		}
+	})
+	return inFlight, err
 }
 
 // Fail takes the place of a phase with bad arguments. The queued steps finish, and later ones fail on all ranks.
@@ -254,7 +279,7 @@ func (b *Buffer) Fail(reason string) error {
 		return err
 	}
 	b.locked(func() { b.fail(reason) })
-	_, err := b.command(kernels.Withdraw, 0)
+	_, err := b.command(kernels.Withdraw, noRanks)
 	return err
 }
 
@@ -270,7 +295,7 @@ func (b *Buffer) Reset() (abandoned bool, err error) {
 			return false, err
 		}
 	}
-	phases, err := b.command(kernels.Renew, 0)
+	phases, err := b.command(kernels.Renew, noRanks)
 	if err != nil {
 		return abandoned, err
 	}
@@ -282,50 +307,6 @@ func (b *Buffer) Reset() (abandoned bool, err error) {
 		}
 	})
 	return abandoned, b.Drain()
-}
-
-// restart brings both lanes back to their start, once no living peer can gather their tokens any more.
-func (b *Buffer) restart() error {
-	for began := time.Now(); ; time.Sleep(pollEvery) {
-		readers, err := b.command(kernels.Withdraw, 0)
-		if err != nil {
-			return err
-		}
-		rank, timeout := b.livingReader(readers)
-		if rank < 0 {
-			break
-		}
-		if time.Since(began) > 2*timeout+grace {
-			return fmt.Errorf("rank %d has not finished the step that rank %d has left: end it, and try again", rank, b.rank)
-		}
-	}
-	if _, err := b.command(kernels.Restart, 0); err != nil {
-		return err
-	}
-	b.locked(func() {
-		b.err = nil
-		b.rearm()
-		for s := range b.known {
-			s.reported.Store(s.failure.Load() != nil)
-		}
-	})
-	return nil
-}
-
-// livingReader returns one of the readers that is alive and its timeout, or -1.
-func (b *Buffer) livingReader(readers [Count]uint64) (rank int, timeout time.Duration) {
-	var held [Count]*Session
-	b.locked(func() { held = b.held })
-	for lane, s := range held {
-		if s == nil {
-			continue
-		}
-		reads := func(m member) bool { return readers[lane]>>m.rank&1 != 0 && b.outboxes.Load().alive(m.outbox) }
-		if i := slices.IndexFunc(s.members, reads); i >= 0 {
-			return s.members[i].rank, time.Duration(s.link.timeout.Load())
-		}
-	}
-	return -1, 0
 }
 
 // Close waits for the GPU and frees the memory, which no graph may use afterwards. The peers keep their mappings.

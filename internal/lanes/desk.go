@@ -40,6 +40,7 @@ type desk struct {
 	sessions [maxSessions]*Session // by their pages
 	held     [Count]*Session       // the last one that each lane was granted
 	tag      uint64
+	seal     uint8 // that of the newest session
 	err      error // why a lane is out, or must not go on
 	watchdog watchdog
 
@@ -60,16 +61,29 @@ func (d *desk) NewPages(s *Session, tag uint64) (*Pages, error) {
 	if d.pinned == nil {
 		return nil, errClosed
 	}
-	i := slices.IndexFunc(d.sessions[:], func(old *Session) bool { return old == nil || old.ended() && !d.holds(old) })
+	i := slices.IndexFunc(d.sessions[:], d.isFree)
 	if i < 0 || tag >= kernels.LaneTags {
 		return nil, errors.New("the buffer has had too many sessions")
 	}
+	s.seal = d.nextSeal()
 	d.sessions[i], d.pinned.pages[i], d.tag = s, Pages{}, max(d.tag, tag)
 	for lane := range d.pinned.mailboxes { // the next session of this group may take so long to form
 		limit := &d.pinned.mailboxes[lane].Timeout
 		limit.Store(max(limit.Load(), int64(min(s.link.group.Options().Timeout, longestTimeout))))
 	}
 	return &d.pinned.pages[i], nil
+}
+
+// isFree reports whether the pages and the seal of a session, which may be nil, can go to another.
+func (d *desk) isFree(s *Session) bool { return s == nil || s.ended() && !d.holds(s) }
+
+// nextSeal takes the seals in turn, so that a slow peer can still read that of a session which has ended here.
+func (d *desk) nextSeal() uint8 {
+	d.seal++
+	for slices.ContainsFunc(d.sessions[:], func(s *Session) bool { return !d.isFree(s) && s.seal == d.seal }) {
+		d.seal++
+	}
+	return d.seal
 }
 
 func (d *desk) holds(s *Session) bool { return slices.Contains(d.held[:], s) }

@@ -28,7 +28,7 @@ func (b *Buffer) CanGrow(together *Session) bool {
 	can := true
 	b.locked(func() {
 		for s := range b.known {
-			leftBehind := func(m member) bool { return s.usable() && s.reads(m) && !grows(m) }
+			leftBehind := func(m member) bool { return s.usable() && !s.hasLost(m) && !grows(m) }
 			can = can && !slices.ContainsFunc(s.members, leftBehind)
 		}
 	})

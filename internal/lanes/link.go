@@ -55,8 +55,9 @@ type GPU interface {
 	Map(Card) ([Count]uint64, error)
 	// NewPages returns zeroed pages for a session, and notes its tag.
 	NewPages(s *Session, tag uint64) (*Pages, error)
-	// Drain waits for all queued work.
-	Drain() error
+	// Pause waits for all queued work, and makes each lane ask for a session in its next dispatch. It returns the
+	// number of steps in flight in a session.
+	Pause(*Session) (inFlight int, err error)
 }
 
 // portKey opens the internal methods of a group.
@@ -92,17 +93,18 @@ func linkOf(g *pg.Group, gpu GPU, members uint8) *Link {
 	return l
 }
 
-// DrainAtBoundaries makes a Boundary that admits a rank, and Leave, wait for the GPU. Without it, the caller must
-// make sure that every rank's lanes are between the same two steps in such a Boundary.
+// DrainAtBoundaries makes a Boundary that admits a rank, and Leave, wait for the GPU, and makes the lanes ask for
+// the next session. A group that can admit ranks needs it, because a step does not look for a join.
 func (l *Link) DrainAtBoundaries() {
 	counted := 0
 	l.group.Internal(portKey).BeforeAdmission(func(context.Context) {
-		if err := l.gpu.Drain(); err != nil {
+		s := l.current.Load()
+		inFlight, err := l.gpu.Pause(s)
+		if err != nil {
 			_ = l.group.Internal(portKey).GPUFailed(err) // the Boundary returns it
 		}
-		inFlight := 0
-		if s := l.current.Load(); s != nil && s.usable() {
-			inFlight = s.inFlight()
+		if s == nil || !s.usable() {
+			inFlight = 0
 		}
 		l.group.Internal(portKey).Uncombined(inFlight - counted)
 		counted = inFlight
@@ -208,7 +210,7 @@ func (l *Link) form(ctx context.Context) (*Session, error) {
 		if objection == nil {
 			objection = l.mapAll(s, cards)
 		}
-		err = l.vote(ctx, objection)
+		err = l.vote(ctx, s, objection)
 		if !errors.Is(err, errors.ErrUnsupported) {
 			break
 		}
@@ -235,9 +237,7 @@ func (l *Link) prepare(ctx context.Context, s *Session, tag uint64) error {
 		x.page = &pages[len(lanes)]
 		x.page.Tag, x.page.Members = tag, uint64(l.members)
 		x.page.Timeout.Store(l.timeout.Load())
-		x.page.Control.Store(kernels.FirstView)
 		for _, m := range s.members {
-			x.page.Last[m.rank].Store(kernels.Forever)
 			x.page.Set.Or(1 << m.rank)
 		}
 		lanes = append(lanes, x)
@@ -261,7 +261,7 @@ func (l *Link) mapAll(s *Session, cards []Card) error {
 	return nil
 }
 
-// The first byte of a vote.
+// The first byte of a vote. The number of the rank's seal follows, and then its objection.
 const (
 	agrees = iota
 	refuses
@@ -269,27 +269,38 @@ const (
 )
 
 // vote returns the objection of the lowest rank that has one. That is Unsupported, unless it is errLateMapping.
-func (l *Link) vote(ctx context.Context, objection error) error {
+// Without an objection, the session's pages have the seals of all members.
+func (l *Link) vote(ctx context.Context, s *Session, objection error) error {
 	own := make([]byte, objectionBytes)
+	own[1] = s.seal
 	if objection != nil {
 		own[0] = refuses
 		if errors.Is(objection, errLateMapping) {
 			own[0] = postpones
 		}
-		copy(own[1:], fmt.Sprintf("on rank %d, %v", l.gpu.Card().Rank, objection))
+		copy(own[2:], fmt.Sprintf("on rank %d, %v", l.gpu.Card().Rank, objection))
 	}
 	parts, _, err := l.gather(ctx, own)
+	if err != nil {
+		return err
+	}
 	for _, part := range parts {
 		if part == nil || part[0] == agrees {
 			continue
 		}
-		text := string(bytes.TrimRight(part[1:], "\x00"))
+		text := string(bytes.TrimRight(part[2:], "\x00"))
 		if part[0] == postpones {
 			return fmt.Errorf("%w: %s", ErrFailed, text)
 		}
 		return Unsupported(text)
 	}
-	return err
+	for _, m := range s.members {
+		if parts[m.groupRank] == nil {
+			return &pg.RankLost{}
+		}
+		s.eachSeat(func(x *seat) { x.page.Seal[m.rank] = uint64(parts[m.groupRank][1]) })
+	}
+	return nil
 }
 
 // gather returns each group rank's bytes, or nil for a rank that is not active.

@@ -84,7 +84,7 @@ func (o *outboxes) memory(c Card) (*gpu.Memory, error) {
 		err = fmt.Errorf("it has sent %d descriptors", len(fds))
 	}
 	if err == nil {
-		m, err = d.Import(fds[0], len(o.own.Bytes))
+		m, err = d.ImportWritable(fds[0], len(o.own.Bytes))
 	}
 	if err == nil {
 		o.peers[c.ID], fds = mapping{m, fds[1]}, fds[:1]

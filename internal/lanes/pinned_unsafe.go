@@ -7,7 +7,7 @@ import (
 )
 
 // maxSessions is enough for every set of ranks that includes this one, and a successor of each.
-const maxSessions = 1 << kernels.LaneRanks
+const maxSessions = kernels.LaneSeals
 
 // pinned is a Buffer's host memory. It is allocated at once, because an allocation may wait for a gate.
 type pinned struct {

@@ -15,45 +15,42 @@ type seat struct {
 
 	mu     sync.Mutex
 	page   *kernels.Page // once the seat has ended, a copy that no GPU uses
-	view   uint64
 	ended  bool
-	lostIn [kernels.LaneRanks]uint64 // the epoch in which each rank was lost
-}
-
-// Close implements epport.Lane. Go's atomic operations are sequentially consistent, so no fence is needed.
-func (s *seat) Close() uint64 {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.page.Control.Store(kernels.Closed)
-	return s.page.Completing.Load()
-}
-
-// Reopen implements epport.Lane.
-func (s *seat) Reopen() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.page.Control.Store(kernels.FirstView + s.view)
+	failed bool                      // all members learn that it has failed before they learn of a later loss
+	lostIn [kernels.LaneRanks]uint64 // the epoch in which each rank was lost, or 0
 }
 
 // Install implements epport.Lane.
-func (s *seat) Install(epoch, cut uint64, active slots.Set, failure string) {
+func (s *seat) Install(epoch uint64, active slots.Set, failure string) {
 	if failure != "" {
 		s.session.Fail(failure)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	var lost uint64
 	for _, m := range s.session.members {
-		last, lost := &s.page.Last[m.rank], !active.Has(m.worldRank)
-		if last.Load() == kernels.Forever && (lost || failure != "") {
-			last.Store(cut)
-			s.lostIn[m.rank] = epoch
+		if !active.Has(m.worldRank) && s.lostIn[m.rank] == 0 {
+			lost, s.lostIn[m.rank] = lost|1<<m.rank, epoch
 		}
 	}
-	s.view++
-	s.page.Control.Store(kernels.FirstView + s.view)
+	if failure != "" {
+		lost, s.failed = everyRank, true
+	}
+	s.page.Lost.Or(lost)
 }
 
-// End implements epport.Lane. The progress stays known, because a slower member's cut may depend on it.
+// Watch implements epport.Lane.
+func (s *seat) Watch(on bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var watched uint64
+	if on {
+		watched = 1
+	}
+	s.page.Watched.Store(watched)
+}
+
+// End implements epport.Lane.
 func (s *seat) End(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -61,13 +58,8 @@ func (s *seat) End(err error) {
 		return
 	}
 	s.session.end.CompareAndSwap(nil, &err)
-	if err == nil {
-		s.page.Control.Store(kernels.Ended)
-	} else {
-		s.page.Control.Store(kernels.Over)
-	}
+	s.page.Lost.Store(everyRank)
 	final := new(kernels.Page)
-	final.Completing.Store(s.page.Completing.Load())
 	final.Arrived.Store(s.page.Arrived.Load())
 	final.Set.Store(s.page.Set.Load())
 	s.page, s.ended = final, true
@@ -79,10 +71,11 @@ func (s *seat) Progress() (p epport.LaneProgress) {
 	defer s.mu.Unlock()
 	waiting := s.page.Waiting.Load()
 	p.Arrived, p.Timeout = s.page.Arrived.Load(), time.Duration(s.page.WaitLimit.Load())
-	waits := waiting>>kernels.LaneRanks == p.Arrived && s.page.Completing.Load() < p.Arrived
+	if waiting>>kernels.LaneRanks != p.Arrived || p.Timeout <= 0 {
+		return p
+	}
 	for _, m := range s.session.members {
-		awaited := waiting>>m.rank&1 != 0 && s.page.Last[m.rank].Load() == kernels.Forever
-		if waits && awaited && p.Timeout > 0 {
+		if (waiting&^s.page.Lost.Load())>>m.rank&1 != 0 {
 			p.Missing.Add(m.worldRank)
 		}
 	}

@@ -33,6 +33,7 @@ type Session struct {
 
 	link    *Link
 	epoch   uint64
+	seal    uint8 // which of the seals in this rank's outboxes it has
 	members []member
 	seats   [Count]seat
 
@@ -88,20 +89,24 @@ func (s *Session) ended() bool {
 	return all
 }
 
-// reads reports whether a later operation may read a member's outbox.
+// reads reports whether a later operation may read a member's outbox. Each lane reads a lost rank's seal once more.
 func (s *Session) reads(m member) (found bool) {
-	s.eachSeat(func(x *seat) { found = found || x.page.Last[m.rank].Load() > x.page.Arrived.Load() })
+	s.eachSeat(func(x *seat) { found = found || !x.ended && x.page.Set.Load()>>m.rank&1 != 0 })
 	return found
 }
 
-// inFlight returns the number of steps that have begun on the GPU, and have not passed their second gate.
-func (s *Session) inFlight() (n int) {
-	s.eachSeat(func(x *seat) {
-		if arrived := x.page.Arrived.Load(); arrived%2 == 1 || x.page.Completing.Load() < arrived {
-			n++
-		}
-	})
-	return n
+// hasLost reports whether the members have agreed that one is lost.
+func (s *Session) hasLost(m member) (lost bool) {
+	s.eachSeat(func(x *seat) { lost = lost || x.lostIn[m.rank] != 0 })
+	return lost
+}
+
+// isOverForAll reports whether no member can complete another step on a lane without this rank.
+func (s *Session) isOverForAll(lane int) bool {
+	x, end := &s.seats[lane], s.end.Load()
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	return x.failed || end != nil && *end == nil
 }
 
 func (s *Session) setTimeout(d time.Duration) {

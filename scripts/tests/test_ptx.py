@@ -10,12 +10,8 @@ broken, PTX = script["broken_orderings"], (script["KERNELS"] / "lanes.ptx").read
 
 def test_each_fence_is_needed():
     assert not broken(PTX)
-    fences = list(re.finditer(r"fence\.sc\.sys;", PTX))
+    fences = list(re.finditer(r"fence\.acq_rel\.(sys|gpu);.*", PTX))
     assert len(fences) >= 10
     for fence in fences:
-        assert broken(f"{PTX[: fence.start()]}fence.sc.gpu;{PTX[fence.end() :]}"), f"line {PTX.count(chr(10), 0, fence.start()) + 1}"
-
-
-def test_the_gate_must_announce_before_it_looks():
-    announce, look = (re.search(rf".*// {name}", PTX)[0] for name in ("completing", "decision"))
-    assert broken(PTX.replace(announce, "swapped").replace(look, announce).replace("swapped", look))
+        weaker = "fence.acq_rel.gpu;" if fence[1] == "sys" else "fence.acq_rel.cta;"
+        assert broken(f"{PTX[: fence.start()]}{weaker}{PTX[fence.end() :]}"), f"line {PTX.count(chr(10), 0, fence.start()) + 1}"

@@ -9,12 +9,11 @@ import (
 // Lane is a group of the membership protocol whose operations a GPU decides. Package pg calls the methods on its
 // event loop, so they must not block or call CUDA. All ranks are world ranks.
 type Lane interface {
-	// Close stops decisions, and returns the last operation that may have been decided.
-	Close() uint64
-	// Reopen undoes Close.
-	Reopen()
-	// Install makes the operations after the cut go on with the active ranks, or fail if failure is not empty.
-	Install(epoch, cut uint64, active slots.Set, failure string)
+	// Install lets the GPU go on without the ranks that are not active, or fails the lane if failure is not empty.
+	// The GPUs agree among themselves on the last operation of a lost rank, so there is no cut.
+	Install(epoch uint64, active slots.Set, failure string)
+	// Watch sets whether Progress follows every operation, which slows them. It takes effect when the GPU next reports.
+	Watch(on bool)
 	// End is final, and may come from any goroutine. If err is nil, a rank has joined.
 	End(err error)
 	// Progress returns what the GPU is doing.
@@ -23,7 +22,7 @@ type Lane interface {
 
 // LaneProgress says how far a Lane has come.
 type LaneProgress struct {
-	Arrived uint64        // the last operation that it has sealed
+	Arrived uint64        // an operation that it has sealed: the last, if it is watched or a peer has waited for it
 	Missing slots.Set     // the ranks that it has been waiting for there
 	Timeout time.Duration // of that wait
 }

@@ -76,12 +76,17 @@ func (d *Device) create(n int) (*Memory, error) {
 	if err != nil {
 		return nil, fmt.Errorf("allocating %d bytes: %w", size, err)
 	}
-	return d.mapHandle(r.v[0], size, created)
+	return d.mapHandle(r.v[0], size, created, true)
 }
 
 // Import maps for reading the memory that a peer exported as fd. n is its whole size. The caller still owns fd. Import fails
 // without peer access to the exporter's GPU.
-func (d *Device) Import(fd, n int) (*Memory, error) {
+func (d *Device) Import(fd, n int) (*Memory, error) { return d.importMemory(fd, n, false) }
+
+// ImportWritable is Import for memory that this process also writes.
+func (d *Device) ImportWritable(fd, n int) (*Memory, error) { return d.importMemory(fd, n, true) }
+
+func (d *Device) importMemory(fd, n int, writable bool) (*Memory, error) {
 	size, err := d.roundUp(n)
 	if err != nil {
 		return nil, err
@@ -90,7 +95,7 @@ func (d *Device) Import(fd, n int) (*Memory, error) {
 	if err != nil {
 		return nil, err
 	}
-	return d.mapHandle(r.v[0], size, imported)
+	return d.mapHandle(r.v[0], size, imported, writable)
 }
 
 func (d *Device) roundUp(n int) (uint64, error) {
@@ -104,9 +109,9 @@ func (d *Device) roundUp(n int) (uint64, error) {
 	return (uint64(n) + r.v[0] - 1) / r.v[0] * r.v[0], nil
 }
 
-func (d *Device) mapHandle(handle, size uint64, o origin) (*Memory, error) {
-	r, err := d.call(opMap, nil, handle, size, d.handle, bit(o == created))
-	if err != nil && o == imported { // a platform may lack read-only mappings, and cuda.h does not say with which error
+func (d *Device) mapHandle(handle, size uint64, o origin, writable bool) (*Memory, error) {
+	r, err := d.call(opMap, nil, handle, size, d.handle, bit(writable))
+	if err != nil && !writable { // a platform may lack read-only mappings, and cuda.h does not say with which error
 		r, err = d.call(opMap, nil, handle, size, d.handle, 1)
 	}
 	if err != nil {

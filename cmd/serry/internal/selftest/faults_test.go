@@ -20,7 +20,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/serry-project/serry/internal/compute/gpu"
+	"github.com/serry-project/serry/internal/base/epport"
+	"github.com/serry-project/serry/internal/base/slots"
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
 	"github.com/serry-project/serry/internal/lanes"
@@ -41,18 +42,16 @@ const (
 
 var tiny = shape{ranks: ranks, tokens: 4, topK: 2, local: 2, hidden: 16}
 
-func join(folder string, rank, size int, rejoin bool) (*workload, error) {
+func join(folder string, rank int, s shape, rejoin bool) (*workload, error) {
 	ctx := context.Background()
 	store, err := rendezvous.OpenFile(ctx, folder)
 	if err != nil {
 		return nil, err
 	}
-	world, err := pg.Join(ctx, pg.Config{Rank: rank, Size: size, Store: store, Listen: "127.0.0.1", Rejoin: rejoin})
+	world, err := pg.Join(ctx, pg.Config{Rank: rank, Size: s.ranks, Store: store, Listen: "127.0.0.1", Rejoin: rejoin})
 	if err != nil {
 		return nil, err
 	}
-	s := tiny
-	s.ranks = size
 	p, err := newParticipant(ctx, world, s.resultBytes())
 	if err != nil {
 		return nil, err
@@ -77,10 +76,10 @@ func capture(w *workload) (replay func() error, err error) {
 }
 
 // rankMain captures once, and replays in rounds. It prints the sets of each round, which it has verified. When the
-// test names a fault, the rank suffers that at a random operation, while its replays are queued.
+// test names a fault, the rank suffers that at a random time, while its replays are queued.
 func rankMain(args []string, out io.Writer) error {
 	rank, _ := strconv.Atoi(args[1])
-	w, err := join(args[0], rank, ranks, args[2] == "true")
+	w, err := join(args[0], rank, tiny, args[2] == "true")
 	if err != nil {
 		return err
 	}
@@ -93,20 +92,23 @@ func rankMain(args []string, out io.Writer) error {
 		faults <- fault
 	}()
 	var all []sets
+	var took time.Duration // the last round
 	for err == nil {
 		var passed pg.Passed
 		if passed, err = w.world.Boundary(context.Background(), nil); err != nil {
 			break
 		}
 		if len(faults) > 0 {
-			go suffer(w, <-faults)
+			go suffer(<-faults, rand.N(took+1))
 		}
+		began := time.Now()
 		if err = w.queue(passed.Count, replay); err != nil {
 			break
 		}
 		if all, err = w.finish(passed.Count); err != nil {
 			panic(err)
 		}
+		took = time.Since(began)
 		fmt.Fprintf(out, "%d %v\n", passed.Count, all)
 		if all[len(all)-1].combine != everybody {
 			time.Sleep(20 * time.Millisecond)
@@ -116,14 +118,8 @@ func rankMain(args []string, out io.Writer) error {
 	return err
 }
 
-func suffer(w *workload, fault string) {
-	s, err := w.link.Session(context.Background())
-	if err != nil {
-		return
-	}
-	for at := s.Lane(0).Progress().Arrived + 1 + rand.Uint64N(replays); s.Lane(0).Progress().Arrived < at; {
-		time.Sleep(100 * time.Microsecond)
-	}
+func suffer(fault string, after time.Duration) {
+	time.Sleep(after)
 	switch fault {
 	case "kill":
 		_ = syscall.Kill(os.Getpid(), syscall.SIGKILL)
@@ -135,7 +131,7 @@ func suffer(w *workload, fault string) {
 // TestFaults kills and stops ranks, and evicts running ones by starting their replacements. On a busy machine more
 // ranks are evicted as late, and are replaced too.
 func TestFaults(t *testing.T) {
-	gputest.Need(t, ranks)
+	gputest.Use(t)
 	n := faultsPerWorld
 	if long.Enabled {
 		n = 504
@@ -213,32 +209,49 @@ func runFaults(t *testing.T) {
 	t.Logf("%d faults, %d rounds", faultsPerWorld, len(agreed))
 }
 
-// pair returns two ranks of this process, which have run a round.
-func pair(t *testing.T) (ws [2]*workload) {
-	gputest.Simulated(t)
-	folder, errs := t.TempDir(), make(chan error)
-	for rank := range ws {
-		go func() {
-			w, err := join(folder, rank, 2, false)
-			if err == nil {
-				t.Cleanup(func() { _ = errors.Join(w.world.Close(), w.buffer.Close()) })
-				ws[rank], err = w, errors.Join(w.queue(0, w.pass), w.buffer.Drain())
-			}
-			errs <- err
-		}()
+// together returns the ranks of a shape in this process, which have run a round.
+func together(t testing.TB, s shape) []*workload {
+	folder, errs, ws := t.TempDir(), make(chan error), make([]*workload, s.ranks)
+	each := func(f func(rank int) error) {
+		for rank := range ws {
+			go func() { errs <- f(rank) }()
+		}
+		for range ws {
+			require.NoError(t, <-errs)
+		}
 	}
-	require.NoError(t, errors.Join(<-errs, <-errs))
+	each(func(rank int) (err error) {
+		if ws[rank], err = join(folder, rank, s, false); err == nil {
+			t.Cleanup(func() { _ = errors.Join(ws[rank].world.Close(), ws[rank].buffer.Close()) })
+			_, err = ws[rank].link.Session(t.Context())
+		}
+		return err
+	})
+	each(func(rank int) error { return ws[rank].queue(0, ws[rank].pass) })
+	each(func(rank int) error { return ws[rank].buffer.Drain() })
 	return ws
 }
 
+func pair(t *testing.T) []*workload {
+	gputest.Simulated(t)
+	s := tiny
+	s.ranks = 2
+	return together(t, s)
+}
+
 func (w *workload) phases(t *testing.T, phases ...kernels.Phase) {
-	for _, phase := range phases {
-		step, combine, _ := w.place(gpu.Address(w.tensors))
-		if phase >= kernels.Combine {
-			step = combine
-		}
-		require.NoError(t, w.buffer.Run(w.stream.Handle(), 0, phase, &step))
-	}
+	require.NoError(t, errors.Join(w.run(1, phases...), w.buffer.Drain()))
+}
+
+// reset begins a reset, and makes sure that it waits.
+func (w *workload) reset(t *testing.T) <-chan error {
+	done := make(chan error, 1)
+	go func() {
+		_, err := w.buffer.Reset()
+		done <- err
+	}()
+	require.Never(t, func() bool { return len(done) > 0 }, 200*time.Millisecond, 10*time.Millisecond)
+	return done
 }
 
 func TestVerifyFindsAFlippedBit(t *testing.T) {
@@ -258,18 +271,41 @@ func TestARestartWaitsForTheReadersOfTheTokens(t *testing.T) {
 	ws := pair(t)
 	for _, w := range ws {
 		w.phases(t, kernels.Dispatch)
-		require.NoError(t, w.buffer.Drain())
 	}
 	require.NoError(t, ws[0].buffer.Fail("a mistake"))
-	done := make(chan error, 1)
-	go func() {
-		_, err := ws[0].buffer.Reset()
-		done <- err
-	}()
-	require.Never(t, func() bool { return len(done) > 0 }, 200*time.Millisecond, 10*time.Millisecond)
-	ws[1].phases(t, kernels.Receive)
+	done := ws[0].reset(t)
+	ws[1].phases(t, kernels.Receive, kernels.WholeCombine)
 	require.NoError(t, <-done)
 	require.ErrorIs(t, ws[1].buffer.Err(), lanes.ErrFailed)
+}
+
+// leaveEarly makes rank 1 seal a dispatch and leave the world before rank 0 has come to that dispatch.
+func leaveEarly(t *testing.T, ws []*workload) {
+	ws[1].phases(t, kernels.Dispatch)
+	require.NoError(t, ws[1].world.Close())
+	ws[1].phases(t, kernels.Receive)
+	require.Error(t, ws[1].buffer.Err())
+}
+
+func TestARestartKeepsTheTokensForALatePeer(t *testing.T) {
+	ws := pair(t)
+	leaveEarly(t, ws)
+	done := ws[1].reset(t)
+	require.NoError(t, ws[0].queue(1, ws[0].pass))
+	require.NoError(t, errors.Join(<-done, ws[0].buffer.Drain()))
+	require.NoError(t, ws[0].buffer.Err())
+}
+
+func TestARestartClosesTheSealOfAPeerThatNeverComes(t *testing.T) {
+	long.Only(t)
+	ws := pair(t)
+	ws[1].link.SetTimeout(time.Second)
+	leaveEarly(t, ws)
+	require.NoError(t, <-ws[1].reset(t))
+	require.NoError(t, ws[0].queue(1, ws[0].pass))
+	all, err := ws[0].finish(1)
+	require.NoError(t, err)
+	require.Equal(t, sets{}, all[0])
 }
 
 // The hung rank's host waits for the other's in a barrier, which must not look like a deadlock.
@@ -288,20 +324,51 @@ func TestAHungGPUIsEvictedAlone(t *testing.T) {
 	require.Equal(t, sets{first, first}, all[0])
 }
 
-func TestAGateThatIsNeverReopenedGoesOut(t *testing.T) {
+// Rank 0's host claims that its GPU has arrived, so nobody evicts it.
+func TestAGateThatNobodyHelpsGoesOut(t *testing.T) {
 	long.Only(t)
 	ws := pair(t)
-	s, err := ws[1].link.Session(t.Context())
+	s, err := ws[0].link.Session(t.Context())
 	require.NoError(t, err)
+	s.Pages[0].Arrived.Store(1000)
 	ws[1].link.SetTimeout(time.Millisecond)
-	s.Lane(0).Close()
-	for _, w := range ws {
-		require.NoError(t, w.queue(1, w.pass))
-	}
-	for rank, want := range []sets{{both, first}, {}} {
-		all, err := ws[rank].finish(1)
-		require.NoError(t, err)
-		require.Equal(t, want, all[0])
-	}
+	require.NoError(t, ws[1].queue(1, ws[1].pass))
+	all, err := ws[1].finish(1)
+	require.NoError(t, err)
+	require.Equal(t, sets{}, all[0])
 	require.ErrorContains(t, ws[1].buffer.Err(), "twice the timeout")
+}
+
+// With the timer stopped, no wait is long.
+func TestAStepTakesTwoLaunchesAndNoHostMemory(t *testing.T) {
+	ws := pair(t)
+	t.Setenv("SERRY_TEST_CUDA_TIMER", "0")
+	step := func(phases []kernels.Phase) gputest.Counters {
+		before := gputest.Counts()
+		require.NoError(t, errors.Join(ws[0].run(1, phases...), ws[1].run(1, phases...), ws[0].buffer.Drain(), ws[1].buffer.Drain()))
+		return gputest.Since(before)
+	}
+	step(withHooks) // a rank may have been summoned in the first round
+	for launches, phases := range map[int64][]kernels.Phase{2: withoutHooks, 4: withHooks} {
+		counts := step(phases)
+		require.Equal(t, 2*launches, counts.Launches)
+		require.Zero(t, counts.HostBytes)
+	}
+}
+
+// A rank that arrives at the last moment must be able to show that it has, or it would be evicted.
+func TestALateRankTellsItsHostThatItHasArrived(t *testing.T) {
+	ws := pair(t)
+	var lane [2]epport.Lane
+	for rank, w := range ws {
+		s, err := w.link.Session(t.Context())
+		require.NoError(t, err)
+		lane[rank] = s.Lane(0)
+	}
+	require.NoError(t, ws[0].run(1, kernels.WholeDispatch))
+	require.Eventually(t, func() bool { return lane[0].Progress().Missing == slots.Of(1) }, patience, time.Millisecond)
+	ws[1].phases(t, kernels.Dispatch)
+	require.NoError(t, ws[0].buffer.Drain())
+	require.Equal(t, uint64(2*replays+1), lane[1].Progress().Arrived)
+	require.Zero(t, lane[0].Progress().Missing)
 }

@@ -14,6 +14,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/base/slots"
 	"github.com/serry-project/serry/internal/compute/gpu"
 	"github.com/serry-project/serry/internal/compute/gpu/kernels"
@@ -36,7 +37,6 @@ const (
 // The tests that both processes run in rounds.
 const (
 	rows = iota
-	cut
 	eviction
 	timing
 )
@@ -46,7 +46,8 @@ type tester struct {
 	*participant
 	stress, timed *workload
 	round         uint64
-	events        int             // the steps, closures or evictions that the present test has checked
+	whole         uint32          // the steps of the last round that had both ranks, as bits
+	events        int             // the steps or evictions that the present test has checked
 	times         []time.Duration // of a step
 }
 
@@ -90,8 +91,8 @@ func Run(ctx context.Context, d time.Duration, peer func(folder string) *exec.Cm
 	if err := gpu.Load(); err != nil {
 		return lanes.Unsupported(err.Error())
 	}
-	if len(gpu.Devices()) < 2 {
-		return lanes.Unsupported("the test needs two GPUs")
+	if len(gpu.Devices()) < 2 && !knob.EPShareGPU.Value() {
+		return lanes.Unsupported("the test needs two GPUs, or " + knob.EPShareGPU.Name() + "=on")
 	}
 	folder, err := os.MkdirTemp("", "serry-doctor-")
 	if err != nil {
@@ -127,12 +128,11 @@ func lead(ctx context.Context, folder string, d time.Duration, kill func(), pass
 	defer t.world.Close()
 	for test, x := range []struct{ name, detail string }{
 		rows:     {"seal and reuse", "%d steps had the CPU's bits"},
-		cut:      {"cut", "no gate passed a closed lane in %d closures"},
-		eviction: {"eviction", "a running rank accepted no wrong sum in %d evictions"},
+		eviction: {"eviction", "a running rank and the rank that closed its seal agreed in %d evictions"},
 		timing:   {"step", "%d steps"},
 	} {
 		t.events = 0
-		for began := time.Now(); t.events == 0 || time.Since(began) < d/4; {
+		for began := time.Now(); t.events == 0 || time.Since(began) < d/3; {
 			if err := t.runRound(ctx, byte(test)); err != nil {
 				return fmt.Errorf("%s: %w", x.name, err)
 			}
@@ -168,23 +168,17 @@ func (t *tester) runRound(ctx context.Context, test byte) error {
 	if err != nil {
 		return err
 	}
-	w, before := t.stress, s.Lane(0).Progress().Arrived
-	if order[0] == timing {
+	w := t.stress
+	switch order[0] {
+	case eviction:
+		return t.evict(ctx, s)
+	case timing:
 		w = t.timed
-	}
-	if order[0] == eviction && t.world.Rank() == 0 {
-		return t.evict(ctx, s, before+rand.Uint64N(2*passes))
-	}
-	if order[0] == cut {
-		return t.closeAndReopen(s)
 	}
 	if err := w.queue(t.round, w.pass); err != nil {
 		return err
 	}
-	switch order[0] {
-	case eviction:
-		return t.afterEviction(ctx, both, 0)
-	case timing:
+	if order[0] == timing {
 		return errors.Join(t.expect(w, both), t.time(ctx))
 	}
 	t.events += passes * lanes.Count
@@ -194,32 +188,16 @@ func (t *tester) runRound(ctx context.Context, test byte) error {
 // expect verifies a round, each of whose combines must have one of the given sets.
 func (t *tester) expect(w *workload, allowed ...uint32) error {
 	all, err := w.finish(t.round)
-	for _, found := range all {
+	t.whole = 0
+	for i, found := range all {
 		if err == nil && !slices.Contains(allowed, found.combine) {
 			err = errors.Join(fmt.Errorf("a step has the ranks %02b, as bits", found.combine), t.buffer.Err())
 		}
+		if found.combine == both {
+			t.whole |= 1 << i
+		}
 	}
 	return err
-}
-
-// closeAndReopen does what a view change does, while a pass runs. A closed lane may seal one more operation.
-func (t *tester) closeAndReopen(s *lanes.Session) error {
-	lane := s.Lane(0)
-	err := t.stress.queue(t.round, func() error {
-		err := t.stress.pass()
-		for range 4 {
-			spin(rand.N(20 * time.Microsecond))
-			promised := lane.Close()
-			spin(100 * time.Microsecond)
-			if arrived := lane.Progress().Arrived; arrived > promised+1 {
-				err = fmt.Errorf("a gate has passed operation %d, but its host has promised %d", arrived-1, promised)
-			}
-			lane.Reopen()
-			t.events++
-		}
-		return err
-	})
-	return errors.Join(err, t.expect(t.stress, both))
 }
 
 // spin waits for a time that is too short to sleep.
@@ -228,36 +206,33 @@ func spin(d time.Duration) {
 	}
 }
 
-// runUntil queues a round, and returns when the GPU has reached an operation.
-func (t *tester) runUntil(ctx context.Context, s *lanes.Session, at uint64) error {
-	lane := s.Lane(0)
-	lane.Close() // until all passes are queued
-	err := t.stress.queue(t.round, t.stress.pass)
-	lane.Reopen()
-	for lane.Progress().Arrived < at && err == nil {
-		err = errors.Join(ctx.Err(), t.buffer.Err())
+// evict tells rank 0's GPU that rank 1 is lost. Rank 1 is not told, and is about a millisecond late for each pass.
+// That is when rank 0 closes its seal, so the two race.
+func (t *tester) evict(ctx context.Context, s *lanes.Session) error {
+	pass, allowed := t.stress.pass, []uint32{both, first}
+	if t.world.Rank() == 0 {
+		for i := range lanes.Count {
+			s.Lane(i).Install(1, slots.Of(0), "")
+		}
+	} else {
+		allowed = []uint32{both, 0}
+		pass = func() error {
+			err := t.stream.Synchronize(ctx)
+			spin(950*time.Microsecond + rand.N(100*time.Microsecond))
+			return errors.Join(err, t.stress.pass())
+		}
 	}
-	return err
-}
-
-// evict drops rank 1 when the GPU has reached an operation. That rank's host is not told, so its GPU runs on.
-func (t *tester) evict(ctx context.Context, s *lanes.Session, at uint64) error {
-	err := t.runUntil(ctx, s, at)
-	for i := range lanes.Count {
-		s.Lane(i).Install(0, s.Lane(i).Close(), slots.Of(0), "")
-	}
-	t.events++
-	return errors.Join(err, t.afterEviction(ctx, both, first))
-}
-
-// afterEviction verifies the round, and prepares a new session of both ranks.
-func (t *tester) afterEviction(ctx context.Context, allowed ...uint32) error {
-	if err := t.expect(t.stress, allowed...); err != nil {
+	if err := errors.Join(t.stress.queue(t.round, pass), t.expect(t.stress, allowed...)); err != nil {
 		return err
 	}
-	if result, err := t.world.Barrier(ctx); err != nil || result.Active.Len() < 2 {
+	whole := make([]byte, 8)
+	if result, err := t.world.AllGather(ctx, pg.U8(whole), pg.U8(le.AppendUint32(nil, t.whole)), nil); err != nil || result.Active.Len() < 2 {
 		return errors.Join(errors.New("the other process has ended"), err)
 	}
+	if le.Uint32(whole[4:])&^le.Uint32(whole) != 0 {
+		return errors.New("the evicted rank has completed a step in which the other has gone without it")
+	}
+	t.events++
 	if err := t.buffer.Fail("the test begins a new session"); err != nil {
 		return err
 	}
@@ -267,10 +242,10 @@ func (t *tester) afterEviction(ctx context.Context, allowed ...uint32) error {
 
 // time measures steps that do not overlap. One step before them lets the ranks start together.
 func (t *tester) time(ctx context.Context) error {
-	err := errors.Join(t.timed.steps(1), t.stream.Synchronize(ctx))
+	err := errors.Join(t.timed.run(1, withoutHooks...), t.stream.Synchronize(ctx))
 	began := time.Now()
 	for i := 0; i < timedSteps && err == nil; i++ {
-		err = t.timed.steps(1)
+		err = t.timed.run(1, withoutHooks...)
 	}
 	err = errors.Join(err, t.stream.Synchronize(ctx))
 	t.times, t.events = append(t.times, time.Since(began)/timedSteps), t.events+timedSteps
@@ -286,8 +261,15 @@ func (t *tester) survive(ctx context.Context, kill func()) error {
 		return err
 	}
 	outbox := gpu.Bytes(s.Pages[0].Outbox[1]+kernels.LaneTableBytes, len(tokens))
-	err = t.runUntil(ctx, s, s.Lane(0).Progress().Arrived+1+rand.Uint64N(passes))
-	kill()
+	left := 1 + rand.N(passes-1)
+	err = t.stress.queue(t.round, func() error {
+		left--
+		if left != 0 {
+			return t.stress.pass()
+		}
+		defer kill()
+		return errors.Join(t.stream.Synchronize(ctx), t.stress.pass())
+	})
 	if err := errors.Join(err, t.expect(t.stress, both, first)); err != nil {
 		return err
 	}
@@ -303,7 +285,7 @@ func (t *tester) survive(ctx context.Context, kill func()) error {
 }
 
 func overwriteFreeMemory(ctx context.Context, n int) error {
-	d, err := gpu.Open(1)
+	d, err := gpu.Open(1 % len(gpu.Devices()))
 	if err != nil {
 		return err
 	}

@@ -13,12 +13,16 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/serry-project/serry/internal/base/knob"
 	"github.com/serry-project/serry/internal/compute/gpu/gputest"
 	"github.com/serry-project/serry/internal/testing/harness"
 )
 
 func TestMain(m *testing.M) {
 	small.hidden, large.tokens, large.hidden = 64, 12, 64
+	if gputest.Real() {
+		os.Setenv(knob.EPShareGPU.Name(), "on")
+	}
 	peer := func(args []string, _ io.Writer) error { return Peer(context.Background(), args[0]) }
 	harness.Main(m, map[string]harness.Program{"peer": peer, "rank": rankMain})
 }
@@ -33,12 +37,15 @@ func run(t *testing.T, env ...string) (passed []string, err error) {
 }
 
 func TestRun(t *testing.T) {
-	gputest.Simulated(t)
+	gputest.Use(t)
 	passed, err := run(t)
 	require.NoError(t, err)
-	require.Equal(t, []string{"seal and reuse", "cut", "eviction", "step", "kill"}, passed)
+	require.Equal(t, []string{"seal and reuse", "eviction", "step", "kill"}, passed)
+}
 
-	_, err = run(t, "SERRY_TEST_CUDA_ATOMICS=0")
+func TestRunNeedsPeerAtomics(t *testing.T) {
+	gputest.Simulated(t)
+	_, err := run(t, "SERRY_TEST_CUDA_ATOMICS=0")
 	require.ErrorIs(t, err, errors.ErrUnsupported)
 	require.ErrorContains(t, err, "no peer atomics")
 }

@@ -105,7 +105,7 @@ func (s shape) verify(got []byte, step uint64, rank int) (found sets, err error)
 	return found, nil
 }
 
-// participant is a rank with lanes, on the GPU of its number.
+// participant is a rank with lanes, on the GPU of its number, modulo the number of GPUs.
 type participant struct {
 	world  *pg.World
 	stream gpu.Stream
@@ -114,7 +114,10 @@ type participant struct {
 }
 
 func newParticipant(ctx context.Context, w *pg.World, resultBytes uint64) (*participant, error) {
-	d, err := gpu.Open(w.Rank())
+	if err := gpu.Load(); err != nil {
+		return nil, err
+	}
+	d, err := gpu.Open(w.Rank() % len(gpu.Devices()))
 	if err != nil {
 		return nil, err
 	}
@@ -151,12 +154,18 @@ func (p *participant) newWorkload(s shape, passes int) (_ *workload, err error) 
 	return w, err
 }
 
-// steps queues overlapping steps on the first n lanes.
-func (w *workload) steps(n int) error {
-	for phase := kernels.Dispatch; phase <= kernels.Sum; phase++ {
+// The launches of a step with receive hooks, and without.
+var (
+	withHooks    = []kernels.Phase{kernels.Dispatch, kernels.Receive, kernels.Combine, kernels.Sum}
+	withoutHooks = []kernels.Phase{kernels.WholeDispatch, kernels.WholeCombine}
+)
+
+// run queues some phases, each on the first n lanes.
+func (w *workload) run(n int, phases ...kernels.Phase) error {
+	for _, phase := range phases {
 		for lane := range n {
 			step, combine, _ := w.place(gpu.Address(w.tensors[lane*w.stepBytes:]))
-			if phase >= kernels.Combine {
+			if !phase.Dispatches() {
 				step = combine
 			}
 			if err := w.buffer.Run(w.stream.Handle(), lane, phase, &step); err != nil {
@@ -167,7 +176,13 @@ func (w *workload) steps(n int) error {
 	return nil
 }
 
-func (w *workload) pass() error { return w.steps(lanes.Count) }
+// pass queues a step on each lane. Ranks need not agree on hooks, so it chooses at random.
+func (w *workload) pass() error {
+	if rand.N(2) == 0 {
+		return w.run(lanes.Count, withHooks...)
+	}
+	return w.run(lanes.Count, withoutHooks...)
+}
 
 // queue queues the passes of a round, with new inputs.
 func (w *workload) queue(round uint64, pass func() error) (err error) {

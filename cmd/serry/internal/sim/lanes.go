@@ -18,8 +18,20 @@ func (w *World) hasLanes() bool {
 	return oneHost && w.experts == nil && mix(w.Seed^0x1a9e)%3 == 0
 }
 
-// laneOp names an operation of a lane in a session.
-type laneOp struct{ tag, lane, op uint64 }
+// laneID names a lane in a session, and laneOp one of its operations.
+type (
+	laneID struct{ tag, lane uint64 }
+	laneOp struct {
+		laneID
+		op uint64
+	}
+)
+
+// seal is a lane's word in GPU memory, which its peers may close.
+type seal struct {
+	last             uint64
+	closed, summoned bool
+}
 
 // half is a queued dispatch or combine.
 type half struct {
@@ -27,7 +39,7 @@ type half struct {
 	lane uint64
 }
 
-// laneGPU implements lanes.GPU, and runs the seals and gates of lanes.cu on the production code's pages. It is no
+// laneGPU implements lanes.GPU, and runs the seals and gates of lane_seal.cuh on the production code's pages. It is no
 // thread of its process, so it runs on while that is stopped. It moves no rows; the model for spin covers those.
 type laneGPU struct {
 	p     *proc
@@ -36,7 +48,7 @@ type laneGPU struct {
 	queue []half
 	out   bool
 
-	sealed  map[laneOp]bool
+	seals   map[laneID]*seal
 	decided map[laneOp]uint64 // the contributors
 	order   []laneOp          // of the decisions
 }
@@ -59,12 +71,17 @@ func (g *laneGPU) NewPages(_ *lanes.Session, tag uint64) (*lanes.Pages, error) {
 	return new(lanes.Pages), nil
 }
 
-// Drain implements lanes.GPU. g may be nil.
-func (g *laneGPU) Drain() error {
+// Pause implements lanes.GPU. The program asks for the session of each pass itself.
+func (g *laneGPU) Pause(*lanes.Session) (int, error) {
+	g.drain()
+	return 0, nil
+}
+
+// drain waits for the queue. g may be nil.
+func (g *laneGPU) drain() {
 	for g != nil && len(g.queue) > 0 {
 		g.p.Await(context.Background(), 2*time.Millisecond)
 	}
-	return nil
 }
 
 // openLanes returns false if the process is no longer a member.
@@ -73,7 +90,7 @@ func (p *proc) openLanes(ctx context.Context, found bool) bool {
 	if !p.w.hasLanes() || !found && !slices.ContainsFunc(p.seat.World.Groups(), isPrivate) {
 		return true
 	}
-	g := &laneGPU{p: p, sealed: map[laneOp]bool{}, decided: map[laneOp]uint64{}}
+	g := &laneGPU{p: p, seals: map[laneID]*seal{}, decided: map[laneOp]uint64{}}
 	var err error
 	if g.link, err = lanes.NewLink(ctx, p.seat.World.Group, g, 1<<p.w.capacity-1); err == nil {
 		g.link.DrainAtBoundaries()
@@ -123,6 +140,13 @@ func (g *laneGPU) after(d time.Duration, f func()) {
 	})
 }
 
+func (g *laneGPU) seal(id laneID) *seal {
+	if g.seals[id] == nil {
+		g.seals[id] = new(seal)
+	}
+	return g.seals[id]
+}
+
 // next seals the first half in the queue.
 func (g *laneGPU) next() {
 	if g.out || len(g.queue) == 0 {
@@ -131,45 +155,65 @@ func (g *laneGPU) next() {
 	}
 	g.after(200*time.Microsecond, func() {
 		h := g.queue[0]
-		at := laneOp{h.page.Tag, h.lane, h.page.Arrived.Add(1)}
-		g.sealed[at] = true
-		g.gate(h.page, at, g.p.w.now)
+		id := laneID{h.page.Tag, h.lane}
+		own := g.seal(id)
+		if own.closed {
+			g.goOut(id)
+			return
+		}
+		own.last++
+		if own.last == 1 || own.summoned {
+			h.page.Arrived.Store(own.last)
+			own.summoned = h.page.Watched.Load() != 0
+		}
+		g.gate(h.page, laneOp{id, own.last}, h.page.Set.Load(), g.p.w.now)
 	})
 }
 
-// gate takes one turn of the gate's loop. The host may act before it announces, and before it looks.
-func (g *laneGPU) gate(page *kernels.Page, at laneOp, since time.Duration) {
-	w, known := g.p.w, page.Control.Load()
-	var set, awaited uint64
-	for r := range page.Last {
-		if at.op <= page.Last[r].Load() {
-			set |= 1 << r
-			if !w.procs[page.Outbox[r]].gpu.sealed[at] {
-				awaited |= 1 << r
-			}
+func (g *laneGPU) goOut(id laneID) {
+	g.out, g.seal(id).closed = true, true
+	g.next()
+}
+
+// gate takes one turn of the leader's loop. set has the ranks that it has not dropped. Only a long wait uses the page.
+func (g *laneGPU) gate(page *kernels.Page, at laneOp, set uint64, since time.Duration) {
+	w, long := g.p.w, g.p.w.now-since > time.Millisecond
+	var lost, awaited uint64
+	if long {
+		lost = page.Lost.Load()
+		page.Arrived.Store(at.op)
+	}
+	over := lost>>g.p.slot&1 != 0 || long && g.seal(at.laneID).closed
+	for r := range kernels.LaneRanks {
+		if set>>r&1 == 0 {
+			continue
+		}
+		peer := w.procs[page.Outbox[r]].gpu.seal(at.laneID)
+		closes := lost>>r&1 != 0 && !over
+		peer.closed = peer.closed || closes
+		switch {
+		case peer.last >= at.op:
+		case closes:
+			set &^= 1 << r
+		default:
+			awaited, peer.summoned = awaited|1<<r, peer.summoned || long
 		}
 	}
-	again := func() { g.gate(page, at, since) }
 	switch {
-	case known == kernels.Ended || known == kernels.Over || set>>g.p.slot&1 == 0:
-		g.out = true
+	case awaited == 0:
+		page.Waiting.Store(0)
+		page.Set.Store(set)
+		g.decided[at], g.order, g.queue = set, append(g.order, at), g.queue[1:]
 		g.next()
-	case awaited != 0:
-		page.WaitLimit.Store(page.Timeout.Load())
-		page.Waiting.Store(at.op<<kernels.LaneRanks | awaited)
-		g.after(min(50*time.Microsecond+w.now-since, 20*time.Millisecond), again)
+	case over:
+		page.Waiting.Store(0)
+		g.goOut(at.laneID)
 	default:
-		g.after(20*time.Microsecond, func() {
-			page.Completing.Store(at.op)
-			g.after(min(20*time.Microsecond+(w.now-since)/8, 5*time.Millisecond), func() {
-				if known == kernels.Closed || page.Control.Load() != known {
-					again()
-					return
-				}
-				g.decided[at], g.order, g.queue = set, append(g.order, at), g.queue[1:]
-				g.next()
-			})
-		})
+		if long {
+			page.WaitLimit.Store(page.Timeout.Load())
+			page.Waiting.Store(at.op<<kernels.LaneRanks | awaited)
+		}
+		g.after(min(50*time.Microsecond+w.now-since, 20*time.Millisecond), func() { g.gate(page, at, set, since) })
 	}
 }
 

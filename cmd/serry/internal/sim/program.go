@@ -129,7 +129,7 @@ func (p *proc) live(found bool) {
 			return
 		}
 	}
-	_ = p.gpu.Drain()
+	p.gpu.drain()
 	p.clash(ctx)
 	p.over = true
 	if p.leaves() {

@@ -13,7 +13,7 @@ import (
 //go:embed lanes.ptx
 var lanesPTX string
 
-// The limits of a lane. They and the types in this file mirror lanes.cu.
+// The limits of a lane. They and the types in this file mirror lane_memory.cuh.
 const (
 	LaneRanks      = 8
 	LaneExperts    = 4096
@@ -21,38 +21,29 @@ const (
 	LaneTopK       = 32
 	LaneHidden     = 1 << 16
 	LaneTags       = 1 << 23
-	LaneTableBytes = 3 << 19 // the start of an outbox, before its tokens and results
+	LaneSeals      = 256     // in an outbox
+	LaneTableBytes = 1 << 20 // the start of an outbox, before its tokens and results
 )
-
-// The values of Page.Control.
-const (
-	Closed    = iota // a view change is under way
-	Ended            // a rank has joined, so the lane needs a new session
-	Over             // this rank takes no further part
-	FirstView        // this and the higher values number the contents of Page.Last
-)
-
-// Forever is the value of Page.Last for a rank that is not lost.
-const Forever = ^uint64(0)
 
 // Page is the pinned memory that a GPU and its host share, for one lane in one session. Sets of ranks are bits.
+// A GPU touches it when it enters or leaves the session, and when it or a peer has waited for a millisecond.
 type Page struct {
 	// The GPU writes these.
-	Completing atomic.Uint64 // the last operation for which the gate has seen all seals
-	Arrived    atomic.Uint64 // the last operation that the lane has sealed
-	Waiting    atomic.Uint64 // the last long wait: its operation<<LaneRanks, and the ranks that it awaits
-	WaitLimit  atomic.Int64  // the timeout of that wait
-	Set        atomic.Uint64 // the contributors of the last operation
-	_          [11]uint64
+	Arrived   atomic.Uint64 // an operation that the lane has sealed: the last, if a peer has waited for it
+	Waiting   atomic.Uint64 // the present long wait: its operation<<LaneRanks, and the ranks that it awaits
+	WaitLimit atomic.Int64  // the timeout of that wait
+	Set       atomic.Uint64 // the contributors of the last operation
+	_         [12]uint64
 
 	// The host writes these.
-	Control atomic.Uint64
-	Last    [LaneRanks]atomic.Uint64 // the last operation that includes each rank
+	Lost    atomic.Uint64 // the ranks whose seals the lane may close; if this rank is one, it goes out instead
+	Watched atomic.Uint64 // if it is not 0, the lane keeps Arrived up to date
 	Timeout atomic.Int64
-	Tag     uint64 // names the session in seals
+	Tag     uint64 // names the session in seals and flags
 	Members uint64 // the ranks of the group, including lost ones
 	Outbox  [LaneRanks]uint64
-	_       [12]uint64
+	Seal    [LaneRanks]uint64 // which of its outbox's seals each rank has for this session
+	_       [11]uint64
 }
 
 // Mailbox is the pinned memory through which a lane asks its host for a session.
@@ -90,19 +81,22 @@ const (
 	Order
 )
 
-// Phase is a quarter of a step. Each takes two kernels, and the last three.
+// Phase is the part of a step that one launch runs.
 type Phase uint32
 
-// The phases, in their order.
+// A step is WholeDispatch and WholeCombine. With a receive hook, two phases take the place of each.
 const (
 	Dispatch Phase = iota // stage and seal
 	Receive               // gate and gather
 	Combine               // pack and seal
-	Sum                   // gate, sum and check
+	Sum                   // gate and sum
 
 	WholeDispatch // Dispatch and Receive
 	WholeCombine  // Combine and Sum
 )
+
+// Dispatches reports whether the phase belongs to the first half of a step.
+func (p Phase) Dispatches() bool { return p == Dispatch || p == Receive || p == WholeDispatch }
 
 // Command changes a lane while its GPU is idle.
 type Command uint32
@@ -110,10 +104,20 @@ type Command uint32
 // The commands.
 const (
 	Skip     Command = iota // send nothing to some ranks
-	Renew                   // ask for a session in the next dispatch; the answer is 0 between steps
-	Withdraw                // go out; the answer has the ranks that may still read the tokens
+	Pause                   // ask for a session in the next dispatch; the answer is 0 between steps
+	Renew                   // the same, and forget the missing ranks; between steps, leave the session at once
+	Withdraw                // go out, and close the seals of some ranks; the answer is Readers
 	Restart                 // after Withdraw, once there are no readers
 )
+
+// Readers are the ranks that still need the tokens of a lane that is out.
+type Readers uint64
+
+// Gathering returns the ranks that have sealed the lane's last dispatch, and not its combine.
+func (r Readers) Gathering() uint8 { return uint8(r) }
+
+// Late returns the ranks that have not come to that dispatch.
+func (r Readers) Late() uint8 { return uint8(r >> LaneRanks) }
 
 // The values of Step.FP8.
 const (
@@ -148,31 +152,30 @@ type Lane struct {
 	Outbox, Sibling, Mailbox uint64
 	PartBytes                uint64 // the room for the tokens, and for the results of each source
 	Rank                     uint32
-	phase                    uint32
+	command                  Command
 }
 
 type laneParams struct {
 	Lane
+	senders, receivers uint32 // the numbers of blocks before and after the leader
+	inPlace, _         uint32 // a combine reads its own results from X
 	Step
 }
 
 // Lanes adds the kernels of lanes to a batch. It is for one goroutine at a time, and allocates nothing.
 type Lanes struct {
-	batch  *gpu.Batch
-	blocks int
-	params laneParams
+	batch      *gpu.Batch
+	processors uint32
+	params     laneParams
 
-	stage, seal, gate, gather, pack, sum, check, mask, command gpu.Function
+	dispatch, combine, mask, command gpu.Function
 }
 
-// NewLanes loads the kernels, which waits for all work on the GPU.
-func NewLanes(batch *gpu.Batch) (_ *Lanes, err error) {
+// NewLanes loads the kernels, which waits for all work on the GPU. sharers is the number of ranks on this GPU.
+func NewLanes(batch *gpu.Batch, sharers int) (_ *Lanes, err error) {
 	d := batch.Stream().Device()
-	l := &Lanes{batch: batch, blocks: blocksPerProcessor * max(d.Processors, 1)}
-	for name, f := range map[string]*gpu.Function{
-		"stage": &l.stage, "seal": &l.seal, "gate": &l.gate, "gather": &l.gather, "pack": &l.pack, "sum": &l.sum,
-		"check": &l.check, "mask": &l.mask, "command": &l.command,
-	} {
+	l := &Lanes{batch: batch, processors: uint32(max(d.Processors/sharers, 4))}
+	for name, f := range map[string]*gpu.Function{"dispatch": &l.dispatch, "combine": &l.combine, "mask": &l.mask, "command": &l.command} {
 		if *f, err = d.Function(&lanesPTX, "serry_lane_"+name); err != nil {
 			return nil, err
 		}
@@ -180,53 +183,31 @@ func NewLanes(batch *gpu.Batch) (_ *Lanes, err error) {
 	return l, nil
 }
 
-// Run adds the kernels of a phase.
+// Run adds the launch of a phase.
 func (l *Lanes) Run(lane Lane, phase Phase, s *Step) {
-	const warpBytes, pieceBytes = 512, 2048
-	lane.phase = uint32(phase)
-	l.params = laneParams{lane, *s}
-	ownPieces := s.Tokens * ((2*s.Hidden + warpBytes - 1) / warpBytes)
-	allPieces := s.Ranks * s.MaxTokens * ((2*s.Hidden + pieceBytes - 1) / pieceBytes)
-	switch phase {
-	case WholeDispatch:
-		l.Run(lane, Dispatch, s)
-		l.Run(lane, Receive, s)
-	case WholeCombine:
-		l.Run(lane, Combine, s)
-		l.Run(lane, Sum, s)
-	case Dispatch:
-		l.warps(l.stage, s.Ranks*s.LocalExperts+s.Tokens*s.TopK+ownPieces)
-		l.thread(l.seal)
-	case Receive:
-		l.thread(l.gate)
-		l.warps(l.gather, allPieces)
-	case Combine:
-		l.warps(l.pack, allPieces)
-		l.thread(l.seal)
-	case Sum:
-		l.thread(l.gate)
-		l.warps(l.sum, ownPieces)
-		l.thread(l.check)
+	l.params = laneParams{Lane: lane, Step: *s}
+	l.params.layOut(phase, l.processors)
+	f := l.combine
+	if phase.Dispatches() {
+		f = l.dispatch
 	}
+	l.launch(f, l.params.senders+1+l.params.receivers, laneThreads)
 }
 
 // Mask adds a kernel that writes 1 into int32 [ranks] for each rank that is masked, or that a lane has lacked.
 func (l *Lanes) Mask(lane Lane, out uint64, ranks int) {
-	l.params = laneParams{lane, Step{Out: out, Ranks: uint32(ranks)}}
-	l.thread(l.mask)
+	l.params = laneParams{Lane: lane, Step: Step{Out: out, Ranks: uint32(ranks)}}
+	l.launch(l.mask, 1, 1)
 }
 
-// Command adds a kernel that carries out a command. Only Skip takes ranks.
+// Command adds a kernel that carries out a command. Only Skip and Withdraw take ranks.
 func (l *Lanes) Command(lane Lane, c Command, ranks uint8) {
-	lane.phase = uint32(c)
-	l.params = laneParams{lane, Step{Ranks: uint32(ranks)}}
-	l.thread(l.command)
+	lane.command = c
+	l.params = laneParams{Lane: lane, Step: Step{Ranks: uint32(ranks)}}
+	l.launch(l.command, 1, 1)
 }
 
 // Launch refuses only grids and parameters that are far larger than these.
-func (l *Lanes) thread(f gpu.Function) { _ = l.batch.Launch(f, 1, 1, 1, bytesOf(&l.params)) }
-
-func (l *Lanes) warps(f gpu.Function, n uint32) {
-	blocks := (32*int(max(n, 1)) + blockThreads - 1) / blockThreads
-	_ = l.batch.Launch(f, min(blocks, l.blocks), 1, blockThreads, bytesOf(&l.params))
+func (l *Lanes) launch(f gpu.Function, blocks uint32, threads int) {
+	_ = l.batch.Launch(f, int(blocks), 1, threads, bytesOf(&l.params))
 }

@@ -24,8 +24,8 @@ struct Kernel {
   const char* name;
   size_t size; // of its parameter
   void (*run)(const void*);
-  bool warps; // its threads run as fibers, 32 at a time
-  bool waits; // it has one thread, which lets other streams run while it sleeps
+  bool warps; // its threads talk to each other, so they run as fibers
+  bool waits; // it may wait for other kernels, so it lets other streams run while it sleeps
 };
 
 inline uint64_t arena;
@@ -34,15 +34,35 @@ inline uint32_t running_gpu; // the bit of the GPU that runs the current kernel
 
 // outside handles an access that the page table does not allow: it is to pinned host memory, or the kernel faults.
 void* outside(uint64_t address, size_t size, size_t alignment, bool write);
-unsigned shuffle_xor(unsigned mask, unsigned value, int lane_mask);
 uint64_t nanoseconds();
 [[noreturn]] void trap();
 
-// suspend lets other streams run, if the kernel is one that waits. dawdle sometimes does, which widens the races between processes.
+// exchange returns the values of all threads of the warp, which must all call it.
+const unsigned* exchange(unsigned mask, unsigned value);
+void barrier();
+// declare_shared returns the address of a kernel's only shared variable, and shared checks an access to it.
+uint64_t declare_shared(size_t size);
+void* shared(uint64_t address, size_t size, bool write);
+
+// In a kernel that waits, give_way lets the other warps run, and suspend the other streams too. dawdle sometimes suspends, which widens
+// the races between processes.
+void give_way();
 void suspend();
 void dawdle();
 
-template <class T, bool write> inline T* translate(uint64_t address) {
+// The detector of races is told of accesses and of their ordering while it is on. A strong access is atomic.
+namespace races {
+inline bool on;
+void access(uint64_t address, size_t size, bool write, bool strong);
+void observe(uint64_t address, bool acquire);
+void publish(uint64_t address, bool keeps_earlier);
+void fence();
+void warp_barrier();
+} // namespace races
+
+template <class T, bool write, bool strong = false> inline T* translate(uint64_t address) {
+  if (races::on) [[unlikely]]
+    races::access(address, sizeof(T), write, strong);
   if (uint64_t offset = address - arena; offset < kArena && address % alignof(T) == 0) [[likely]] {
     const Page& p = pages[offset / kPage];
     if (address >= p.start && address + sizeof(T) <= p.end && (write ? p.writers : p.readers) & running_gpu) [[likely]]

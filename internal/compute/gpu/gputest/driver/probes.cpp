@@ -15,12 +15,12 @@ static void increment(const void* p) { store(p, load(p) + 1); }
 
 static void warp_sum(const void* p) {
   unsigned sum = load(p);
-  for (int lanes = 16; lanes > 0; lanes /= 2) sum += sim::shuffle_xor(0xffffffff, sum, lanes);
+  for (int lanes = 16; lanes > 0; lanes /= 2) sum += sim::exchange(0xffffffff, sum)[threadIdx.x % 32 ^ lanes];
   store(p, sum);
 }
 
 static void diverge(const void*) {
-  if (threadIdx.x % 2) sim::shuffle_xor(0xffffffff, 0, 1);
+  if (threadIdx.x % 2) sim::exchange(0xffffffff, 0);
 }
 
 static sim::Kernel entries[] = {{"probe_increment", sizeof(Parameter), increment, false},

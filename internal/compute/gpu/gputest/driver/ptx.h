@@ -65,9 +65,29 @@ template <std::same_as<b32> T> INSTRUCTION Prmt(Bits& d, Bits a, Bits b, Bits se
   }
 }
 
-template <std::same_as<b32> T> INSTRUCTION ShflSyncBfly(Bits& d, Bits& in_range, Bits a, Bits lane_mask, Bits clamp, Bits members) {
+// ---- Warps and blocks ----
+
+template <std::same_as<b32> T> INSTRUCTION ShflSyncIdx(Bits& d, Bits& in_range, Bits a, Bits lane, Bits clamp, Bits members) {
   if (u32(clamp) != 31) __builtin_trap(); // segments of a warp are not simulated
-  d = sim::shuffle_xor(members, a, lane_mask), in_range = 1;
+  d = sim::exchange(members, a)[lane % 32], in_range = 1;
+}
+
+template <std::same_as<b32> T> INSTRUCTION ShflSyncBfly(Bits& d, Bits& in_range, Bits a, Bits lane_mask, Bits clamp, Bits members) {
+  ShflSyncIdx<T>(d, in_range, a, threadIdx.x ^ lane_mask, clamp, members);
+}
+
+template <std::same_as<b32> T> INSTRUCTION VoteSyncBallot(Bits& d, Bits p, Bits members) {
+  const unsigned* votes = sim::exchange(members, (p & 1) << threadIdx.x % 32);
+  u32 all = 0;
+  for (int lane = 0; lane < 32; lane++) all |= votes[lane];
+  d = all;
+}
+
+template <class T> INSTRUCTION VoteSyncAny(Bits& d, Bits p, Bits members) { VoteSyncBallot<b32>(d, p, members), d = d != 0; }
+template <class = void> INSTRUCTION BarSync(Bits) { sim::barrier(); }
+template <class = void> INSTRUCTION BarWarpSync(Bits members) {
+  sim::exchange(members, 0);
+  if (sim::races::on) sim::races::warp_barrier();
 }
 
 // ---- Integers ----
@@ -88,6 +108,13 @@ template <Integer T> INSTRUCTION Xor(Bits& d, Bits a, Bits b) { d = a ^ b; }
 template <Integer T> INSTRUCTION Not(Bits& d, Bits a) { d = ~a; }
 template <Unsigned T> INSTRUCTION Shl(Bits& d, Bits a, Bits n) { d = u32(n) < 8 * sizeof(T) ? a << u32(n) : 0; }
 template <Unsigned T> INSTRUCTION Shr(Bits& d, Bits a, Bits n) { d = u32(n) < 8 * sizeof(T) ? T(a) >> u32(n) : 0; }
+template <std::same_as<b32> T> INSTRUCTION ShfLWrap(Bits& d, Bits low, Bits high, Bits n) { d = (high << 32 | u32(low)) << n % 32 >> 32; }
+template <Unsigned T> INSTRUCTION Popc(Bits& d, Bits a) { d = __builtin_popcountll(T(a)); }
+template <std::same_as<u32> T> INSTRUCTION BfindShiftamt(Bits& d, Bits a) { d = u32(a) ? __builtin_clz(u32(a)) : ~0u; }
+template <std::same_as<b32> T> INSTRUCTION Brev(Bits& d, Bits a) {
+  d = 0;
+  for (int i = 0; i < 32; i++) d |= (a >> i & 1) << (31 - i);
+}
 
 template <Integer T> INSTRUCTION SetpEq(Bits& p, Bits a, Bits b) { p = T(a) == T(b); }
 template <Integer T> INSTRUCTION SetpNe(Bits& p, Bits a, Bits b) { p = T(a) != T(b); }
@@ -122,14 +149,45 @@ template <class T, class... Values> INSTRUCTION StGlobal(Bits address, Values...
   *sim::translate<Vector<T, sizeof...(a)>, true>(address) = {{Raw<T>(a)...}};
 }
 
-// ---- Words that are shared with other GPUs and the host. The host's ordering is stronger than a GPU's. ----
-
-template <Unsigned T> INSTRUCTION LdRelaxedSysGlobal(Bits address, Bits& d) { d = *sim::translate<volatile T, false>(address); }
-template <Unsigned T> INSTRUCTION StRelaxedSysGlobal(Bits address, Bits a) {
-  sim::dawdle(), *sim::translate<volatile T, true>(address) = a;
+template <class T, class... Registers> INSTRUCTION LdShared(Bits address, Registers&... d) {
+  const auto* element = static_cast<const Raw<T>*>(sim::shared(u32(address), sizeof(T) * sizeof...(d), false));
+  ((d = *element++), ...);
 }
+
+template <class T> INSTRUCTION StShared(Bits address, Bits a) { *static_cast<Raw<T>*>(sim::shared(u32(address), sizeof(T), true)) = a; }
+
+// ---- Words that are shared with other blocks, other GPUs and the host. The host's ordering is stronger than a GPU's. ----
+
+template <class T> [[gnu::always_inline]] inline T load_word(Bits address, bool acquire) {
+  if (sim::races::on) sim::races::observe(address, acquire);
+  return __atomic_load_n(sim::translate<T, false, true>(address), __ATOMIC_SEQ_CST);
+}
+
+template <class T> [[gnu::always_inline]] inline T* word_to_write(Bits address, bool reads) {
+  T* word = sim::translate<T, true, true>(address);
+  if (sim::races::on && reads) sim::races::observe(address, false);
+  if (sim::races::on) sim::races::publish(address, reads);
+  return word;
+}
+
+template <Unsigned T> INSTRUCTION LdRelaxedSysGlobal(Bits address, Bits& d) { d = load_word<T>(address, false); }
+template <Unsigned T> INSTRUCTION LdAcquireSysGlobal(Bits address, Bits& d) { d = load_word<T>(address, true), sim::give_way(); }
+template <Unsigned T> INSTRUCTION StRelaxedSysGlobal(Bits address, Bits a) {
+  sim::dawdle(), __atomic_store_n(word_to_write<T>(address, false), a, __ATOMIC_SEQ_CST);
+}
+template <Unsigned T> INSTRUCTION AtomRelaxedSysGlobalCas(Bits address, Bits& d, Bits from, Bits to) {
+  sim::dawdle(), d = __sync_val_compare_and_swap(word_to_write<T>(address, true), from, to);
+}
+template <Unsigned T> INSTRUCTION RedRelaxedSysGlobalOr(Bits address, Bits a) { __sync_fetch_and_or(word_to_write<T>(address, true), a); }
+template <Unsigned T> INSTRUCTION AtomRelaxedGpuGlobalAdd(Bits address, Bits& d, Bits a) {
+  d = __sync_fetch_and_add(word_to_write<T>(address, true), a);
+}
+template <Unsigned T> INSTRUCTION RedRelaxedGpuGlobalAdd(Bits address, Bits a) { __sync_fetch_and_add(word_to_write<T>(address, true), a); }
+template <class = void> INSTRUCTION FenceAcq_relGpu() {
+  if (sim::races::on) sim::races::fence();
+}
+template <class = void> INSTRUCTION FenceAcq_relSys() { FenceAcq_relGpu(), sim::dawdle(); }
 template <class = void> INSTRUCTION Trap() { sim::trap(); }
-template <class = void> INSTRUCTION FenceScSys() { __atomic_thread_fence(__ATOMIC_SEQ_CST), sim::dawdle(); }
 template <class T> INSTRUCTION Nanosleep(Bits) { sim::suspend(); }
 
 // ---- Parameters ----

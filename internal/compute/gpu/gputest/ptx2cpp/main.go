@@ -22,6 +22,8 @@ var (
 	comment     = regexp.MustCompile(`//.*`)
 	kernel      = regexp.MustCompile(`(?s)\.entry (\w+)\(\s*\.param \.align \d+ \.b8 (\w+)\[(\d+)\]\s*\)[^{]*\{(.*?)\n\}`)
 	registers   = regexp.MustCompile(`^\.reg \.\w+\s+%(\w+)<(\d+)>;$`)
+	shared      = regexp.MustCompile(`^\.shared \.align \d+ \.b8 (\w+)\[(\d+)\];$`)
+	warpWide    = regexp.MustCompile(`\b(shfl|vote|bar)\.`)
 	label       = regexp.MustCompile(`^\$(\w+):$`)
 	instruction = regexp.MustCompile(`^(?:@(!?)%(\w+) )?([a-z][\w.]*)\s*(.*);$`)
 	operand     = regexp.MustCompile(`\[[^\]]*\]|[^\s,{}|]+`)
@@ -54,6 +56,9 @@ func translate(out io.Writer, ptx string) error {
 	cpp.WriteString("#include \"ptx.h\"\n\nusing namespace ptx;\n")
 	for _, k := range kernels {
 		name, parameter, size, body := k[1], k[2], k[3], k[4]
+		if strings.Count(body, ".shared .align") > 1 {
+			return fmt.Errorf("kernel %s has more than one shared variable", name)
+		}
 		fmt.Fprintf(&cpp, "\nstatic void %s(const void* parameter) {\nconst Bits %s = reinterpret_cast<Bits>(parameter);\n", name, parameter)
 		for line := range strings.Lines(body) {
 			code, err := statement(strings.TrimSpace(line))
@@ -63,7 +68,7 @@ func translate(out io.Writer, ptx string) error {
 			fmt.Fprintln(&cpp, code)
 		}
 		fmt.Fprintf(&cpp, "}\nstatic sim::Kernel %[1]s_entry(%[1]q, %[2]s, %[1]s, %[3]t, %[4]t);\n", name, size,
-			strings.Contains(body, "shfl."), strings.Contains(body, "nanosleep"))
+			warpWide.MatchString(body), strings.Contains(body, "nanosleep"))
 	}
 	_, err := io.WriteString(out, cpp.String())
 	return err
@@ -81,6 +86,9 @@ func statement(line string) (string, error) {
 			names[i] = fmt.Sprint(m[1], i, " = kUnwritten")
 		}
 		return "Bits " + strings.Join(names, ", ") + ";", err
+	}
+	if m := shared.FindStringSubmatch(line); m != nil {
+		return fmt.Sprintf("const Bits %s = sim::declare_shared(%s);", m[1], m[2]), nil
 	}
 	if m := label.FindStringSubmatch(line); m != nil {
 		return m[1] + ":;", nil
