@@ -223,6 +223,22 @@ func (g *gpuRows) finish() error {
 	return nil
 }
 
+// conclude ends the last work of a call, which must be on the caller's stream and read no peer. If the caller keeps to the order of that
+// stream, conclude leaves small work queued, and frees the memory that the work uses behind it.
+func (g *gpuRows) conclude(ctx context.Context, used ...*rowMemory) error {
+	if !gpu.IsInStreamOrder(ctx) {
+		return g.finish()
+	}
+	running, err := g.exec.Detach(g.gpuLimit())
+	if err != nil {
+		return g.gpuError(err)
+	}
+	for i := 0; running && i < len(used); i++ {
+		used[i].putBehind(g.stream)
+	}
+	return nil
+}
+
 // gpuError handles an error of the GPU. It makes this process leave the world, unless err only means that the caller's stream cannot be
 // used.
 func (g *gpuRows) gpuError(err error) error {

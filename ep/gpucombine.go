@@ -235,12 +235,13 @@ func (g *gpuRows) sum(ctx context.Context, y []byte) error {
 	if err := g.follow(ctx); err != nil {
 		return err
 	}
+	sums := &g.step.sums
 	if g.queued {
 		g.exec.Copy(y, g.earlySum())
-	} else {
-		g.queueSum(g.exec, y)
+		return g.conclude(ctx, &sums.staged)
 	}
-	return g.finish()
+	g.queueSum(g.exec, y)
+	return g.conclude(ctx, &g.packs, &g.sumWeights, &sums.fetched, &sums.byHost)
 }
 
 func (g *gpuRows) queueSum(x *executor.Executor, dst []byte) {

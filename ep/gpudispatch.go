@@ -277,15 +277,22 @@ func checkReference(reference []byte, want int) error {
 }
 
 // gather moves the received rows to their final positions, unless that has happened within the exchange.
-func (g *gpuRows) gather(ctx context.Context) error {
+func (g *gpuRows) gather(ctx context.Context) (err error) {
 	if g.step.poisoned() {
 		return nil
 	}
 	g.useStream(ctx)
-	if !g.queued {
+	switch {
+	case g.queued:
+		err = g.finish()
+	case gpu.IsInStreamOrder(ctx):
+		g.exec.Follow(g.stream)
 		g.queueUnpack(g.exec)
+		err = g.conclude(ctx, &g.staged, &g.packs, &g.pulled, &g.step.disp.relay.block)
+	default: // not on the caller's stream, which may have more work by now
+		g.queueUnpack(g.exec)
+		err = g.finish()
 	}
-	err := g.finish()
 	g.queued = false
 	g.staged.put()
 	g.packs.put()

@@ -11,7 +11,7 @@ import (
 )
 
 // Peers read only pool memory, because that outlives its owner. On one host each half of a step takes two kernels, and the host waits
-// once for each:
+// at most once for each:
 //
 //	dispatch  stage all tokens (with the FP8 cast) -> each peer unpacks its rows from them into its layout
 //	combine   pack the results by source           -> each peer sums its pack

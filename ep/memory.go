@@ -125,6 +125,16 @@ func (m *rowMemory) put() {
 	m.data, m.block, m.owners, m.onGPU, m.lender = nil, nil, nil, nil, nil
 }
 
+// putBehind is put for GPU memory that work on the caller's stream may still use.
+func (m *rowMemory) putBehind(stream uintptr) {
+	if m.onGPU != nil {
+		m.onGPU.FreeBehind(m.data, stream)
+		m.onGPU.Release()
+		m.onGPU = nil
+	}
+	m.put()
+}
+
 // share adds an owner to the block, and returns the function with which that owner releases it.
 func (m *rowMemory) share() (put func()) {
 	if m.owners == nil {

@@ -25,7 +25,8 @@ type rowPath interface {
 	// fetchTokens starts the reads from other hosts or GPUs, if there are any. takeTokens follows it.
 	fetchTokens(parts [][]byte)
 	takeTokens(parts [][]byte)
-	// gather returns when the received rows are in their final positions.
+	// gather returns when the received rows are in their final positions. With gpu.InStreamOrder, it and sum may
+	// return once their work is queued on the caller's stream.
 	gather(ctx context.Context) error
 
 	// alloc gives m the memory for received rows or for results, which the caller will see.

@@ -143,7 +143,7 @@ func (l *layer) send(c *C.serry_steps_call) error {
 	if c.wait == 0 {
 		return nil
 	}
-	return s.complete()
+	return s.completeAtOnce()
 }
 
 func (s *orderedStep) combineAgainIfOver(c *C.serry_steps_call) error {
@@ -165,6 +165,15 @@ func (s *orderedStep) combineAgainIfOver(c *C.serry_steps_call) error {
 	if c.wait == 0 {
 		return nil
 	}
+	return s.completeAtOnce()
+}
+
+// completeAtOnce completes a half in the call that has started it. The program has queued nothing in between, so the last work of a
+// low-latency half can stay on its stream.
+func (s *orderedStep) completeAtOnce() error {
+	current := s.step
+	current.inStreamOrder = s.buf.Config().Layout == ep.Padded
+	defer func() { current.inStreamOrder = false }()
 	return s.complete()
 }
 

@@ -23,7 +23,16 @@ type step struct {
 	h    ep.Handle
 	pins runtime.Pinner // pins the Go memory that C has been given pointers to
 
-	unsummed bool // serry_ep_combine_options.unsummed
+	unsummed      bool // serry_ep_combine_options.unsummed
+	inStreamOrder bool // the present call may leave its last work queued on the program's stream
+}
+
+// context returns the context of a call on the step.
+func (s *step) context() *patience {
+	if s.inStreamOrder {
+		return &patience{values: s.gpu.ordered}
+	}
+	return s.layer.context()
 }
 
 var (

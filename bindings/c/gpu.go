@@ -51,11 +51,13 @@ type layerGPU struct {
 	stream       uintptr
 	allocator    gpu.Allocator   // nil if the program has set none
 	values       context.Context // carries stream and allocator; nil until one of them is set
+	ordered      context.Context // values with gpu.InStreamOrder
 	reservations []func()        // each function releases one reservation of GPU memory
 }
 
 func (g *layerGPU) update() {
 	g.values = gpu.WithAllocator(gpu.WithStream(context.Background(), g.stream), g.allocator)
+	g.ordered = gpu.InStreamOrder(g.values)
 }
 
 func (g *layerGPU) endReservations() {

@@ -122,16 +122,44 @@ def low_latency_calls(rank, device):
     y = torch.ones(experts // 8, 8 * tokens, HIDDEN).bfloat16().to(device)
     for step in range(12):
         before, hooks = gpu_torch.driver(rank).counts(), step % 2 == 1
+        given = torch.empty_like(x) if step % 4 == 2 else None  # its sums are copied once the step has succeeded
         rows, counts, handle, _, hook = buffer.low_latency_dispatch(x, ids, tokens, return_recv_hook=hooks)
         if hook:
             hook()
-        out, _, hook = buffer.low_latency_combine(y, ids, weights, handle, return_recv_hook=hooks)
+        out, _, hook = buffer.low_latency_combine(y, ids, weights, handle, return_recv_hook=hooks, out=given)
         if hook:
             hook()
         used = {name: n - before[name] for name, n in gpu_torch.driver(rank).counts().items()}
         assert step < 6 or used["waits"] <= 4 and used["calls"] - used["polls"] <= 80 and used["peer_bytes"] == 0, used
-    torch.testing.assert_close(out.cpu()[:, 0].float(), weights.cpu().sum(1), rtol=1e-2, atol=0)
+        assert step < 6 or (used["launches"], used["copies"]) == (4, given is not None), used
+        torch.testing.assert_close(out.cpu()[:, 0].float(), weights.cpu().sum(1), rtol=1e-2, atol=0)
     assert counts.cpu().sum() > 0 and rows[0].shape == y.shape
+
+
+def alone(rank, device):
+    """The last kernel of each half stays queued, so the host counts on the order of the stream."""
+    import deep_ep
+
+    buffer = deep_ep.Buffer(torch.distributed.group.WORLD, low_latency_mode=True)
+    y, other = torch.ones(256, 16, HIDDEN).bfloat16().to(device), torch.Stream(device)
+    for step, tokens in enumerate((16, 16, 16, 1, 16)):
+        ids = torch.rand(tokens, 256).topk(8).indices
+        x, on_gpu, weights = (t.to(device) for t in (torch.randn(tokens, HIDDEN).bfloat16(), ids, torch.rand(tokens, 8)))
+        out, before = torch.empty_like(x), gpu_torch.driver(rank).counts()
+        _, counts, handle, _, _ = buffer.low_latency_dispatch(x, on_gpu, 16, 256)
+        event = buffer.low_latency_combine(y, on_gpu, weights, handle, out=out)[1]
+        used = {name: n - before[name] for name, n in gpu_torch.driver(rank).counts().items()}
+        assert step < 2 or (used["launches"], used["waits"], used["copies"], used["allocations"]) == (4, 2, 0, 0), used
+        with other:
+            event.current_stream_wait()
+            sums = out.cpu()
+        torch.testing.assert_close(sums[:, 0].float(), weights.cpu().sum(1), rtol=1e-2, atol=0)
+        assert counts.cpu().tolist() == ids.flatten().bincount(minlength=256).tolist()
+
+
+@gpu_torch.simulated
+def test_a_low_latency_step_without_peers_takes_two_waits_and_no_copy(run):  # noqa: F811
+    run(alone, 1)
 
 
 def prefill_waits(rank, device):
@@ -170,7 +198,7 @@ def beside_a_stuck_stream(rank, device):
 
 @gpu_torch.simulated
 def test_no_step_waits_for_the_whole_gpu(run):  # noqa: F811
-    run(beside_a_stuck_stream, 2, env={"SERRY_TEST_CUDA_KERNELS": "0"})
+    run(beside_a_stuck_stream, 2)
 
 
 def fill_torchs_cache(device):
@@ -202,7 +230,7 @@ def with_a_full_cache(rank, device):
 
 @gpu_torch.simulated
 def test_a_step_gets_the_memory_that_torch_holds_unused(run):  # noqa: F811
-    run(with_a_full_cache, 2, env={"SERRY_TEST_CUDA_KERNELS": "0", "SERRY_TEST_CUDA_MEMORY": str(128 << 20)})
+    run(with_a_full_cache, 2, env={"SERRY_TEST_CUDA_MEMORY": str(128 << 20)})
 
 
 def recorded(rank, device):

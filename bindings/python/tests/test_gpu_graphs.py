@@ -183,7 +183,8 @@ PHASES = [("cuEventQuery", 1), ("cuLaunchKernel", 1), ("cuEventQuery", 3), ("cuE
 
 def killed_in_each_phase(rank, device, policy):
     size = dist.get_world_size()
-    placement = [[victim, -1, -1] for victim in range(len(PHASES))] + [[0, 2, 4], [1, 3, 5]]
+    # With this order of the replicas each victim gets rows from a peer, and so waits for all four of its kernels.
+    placement = [[victim, -1, -1] for victim in range(len(PHASES))] + [[1, 3, 5], [0, 2, 4]]
     buffer = serry.ep.Buffer(placement=placement, on_failure=policy)
     inputs, gains = on(device, batch(0, LIMIT)), (torch.tensor(buffer.local_experts()) + 1.0).to(device)
     with gpu_torch.BreakableGraph() as graph:
@@ -471,7 +472,7 @@ def scaled_up(rank, device):
 
 @gpu_torch.simulated
 def test_a_scale_up_needs_no_second_pool(run):  # noqa: F811
-    for profiled, now in run(scaled_up, RANKS, env={"SERRY_TEST_CUDA_KERNELS": "0"})[:2]:
+    for profiled, now in run(scaled_up, RANKS)[:2]:
         print(profiled, now)
         assert 0 < now <= 1.5 * profiled
 

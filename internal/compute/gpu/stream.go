@@ -120,6 +120,17 @@ func WithStream(ctx context.Context, handle uintptr) context.Context {
 	return context.WithValue(ctx, streamKey{}, handle)
 }
 
+type streamOrderKey struct{}
+
+// InStreamOrder returns a context for a caller that uses a call's output only in the order of its stream, as torch's programs do. The call
+// may then return while its last work is still queued on that stream.
+func InStreamOrder(ctx context.Context) context.Context {
+	return context.WithValue(ctx, streamOrderKey{}, true)
+}
+
+// IsInStreamOrder reports whether ctx comes from InStreamOrder.
+func IsInStreamOrder(ctx context.Context) bool { return ctx.Value(streamOrderKey{}) != nil }
+
 // StreamOf returns the stream given to WithStream.
 func StreamOf(ctx context.Context) (handle uintptr, ok bool) {
 	handle, ok = ctx.Value(streamKey{}).(uintptr)

@@ -17,6 +17,13 @@
 // DeepEP's normal step, and 3 times in a small all_reduce. test_gpu_graphs.py, test_gpu_ep.py and pg/gpucalls_test.go
 // assert these counts.
 //
+// In Python's low-latency calls without a hook, work that reads no peer stays queued on the caller's stream. So a rank
+// without peers waits only twice, and the copy of the sums to out takes no wait.
+//
+// A small step makes no copy call for its routing: the index lists travel in the kernels' parameters, and the kernels
+// copy the ids, the weights and the counts. A launch whose lists do not fit there uploads them with one copy, and is
+// always waited for.
+//
 // # Memory from the pool
 //
 //   - A collective takes scratch space of about twice the buffer, for at most 512 MiB of the buffer at a time (256
@@ -59,6 +66,7 @@ type Executor struct {
 	recordedAt                  time.Time
 	freedBefore                 uint64     // the value of Pool.freed at the last Follow
 	usable                      gpu.Stream // the caller's stream on which work has finished last
+	uploaded                    bool       // work that has not finished reads the lists of kernels
 	err                         error
 	hung                        bool // a wait has timed out, so queued work may still run at any time
 }
@@ -94,6 +102,7 @@ func (x *Executor) Close() {
 		x.kernels.Close()
 	}
 	x.event.Close()
+	x.collect() // marks the streams of FreeBehind while they still exist
 	x.Pool.Release()
 }
 
@@ -146,10 +155,11 @@ func (x *Executor) Scale(b []byte, dt dtype.DType, factor float64) {
 // Reserve calls kernels.Launcher.Reserve. Its error does not make the Executor fail.
 func (x *Executor) Reserve(n int) error { return x.kernels.Reserve(n) }
 
-// MoveRows queues kernels.Launcher.MoveRows. Finish must follow.
+// MoveRows queues kernels.Launcher.MoveRows. Finish or Detach must follow.
 func (x *Executor) MoveRows(columns []kernels.Column, moves *kernels.Moves, copies kernels.Copies, numbers kernels.Numbers) {
 	if x.err == nil {
 		x.note(x.kernels.MoveRows(columns, moves, copies, numbers))
+		x.uploaded = x.kernels.Uploaded()
 	}
 }
 
@@ -160,10 +170,11 @@ func (x *Executor) CopyRows(columns []kernels.Column, rows int, cast kernels.Cas
 	}
 }
 
-// WeightedSum queues kernels.Launcher.WeightedSum. Finish must follow.
+// WeightedSum queues kernels.Launcher.WeightedSum. Finish or Detach must follow.
 func (x *Executor) WeightedSum(dst []byte, terms []vec.Term, ends []int32, dt dtype.DType, w kernels.Weights) {
 	if x.err == nil {
 		x.note(x.kernels.WeightedSum(dst, terms, ends, dt, w))
+		x.uploaded = x.kernels.Uploaded()
 	}
 }
 
@@ -171,7 +182,7 @@ func (x *Executor) WeightedSum(dst []byte, terms []vec.Term, ends []int32, dt dt
 func (x *Executor) Ticket() Ticket { return x.queued }
 
 // Follow directs all work until the next Finish to a caller's stream, behind the work that is already queued there. One wait then covers
-// both. All earlier work of the Executor must have finished.
+// both. Finish or Detach must have ended all earlier work of the Executor.
 func (x *Executor) Follow(stream uintptr) {
 	if x.err != nil {
 		return
@@ -238,6 +249,7 @@ func (x *Executor) Finish(limit time.Duration) error {
 	defer x.batch.Use(x.stream)
 	for !x.await(x.queued, gpu.PollSlice, limit) && x.Err() == nil {
 	}
+	x.uploaded = false
 	if x.Err() == nil {
 		if s := x.batch.Stream(); s != x.stream {
 			x.usable = s
@@ -256,6 +268,17 @@ func (x *Executor) Finish(limit time.Duration) error {
 		x.hung = x.batch.Stream().Synchronize(ctx) != nil && x.Device.Err() == nil
 	}
 	return x.err
+}
+
+// Detach is like Finish for work on the stream given to Follow, but waits only if that work needs the Executor's own memory. It reports
+// whether the work may still run. The blocks that it uses must then be freed with FreeBehind.
+func (x *Executor) Detach(limit time.Duration) (running bool, err error) {
+	running = x.err == nil && !x.uploaded
+	if running {
+		x.err = x.batch.Submit()
+		x.recorded, x.completed, x.freedBefore = x.queued, x.queued, 0
+	}
+	return running, x.Finish(limit)
 }
 
 // Limit returns how long a rank waits for its own GPU in a group with the given timeout. It is longer than the timeout, so peers that wait

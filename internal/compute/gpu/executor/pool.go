@@ -31,15 +31,15 @@ type Pool struct {
 
 	mu      sync.Mutex
 	waiting []waitingBlock
-	freed   atomic.Uint64 // counts the calls of FreeAfter
+	freed   atomic.Uint64 // counts the calls of FreeAfter and FreeBehind
 }
 
 // waitingBlock is a freed block that a caller's stream may still use.
 type waitingBlock struct {
 	b      []byte
 	stream uintptr
-	number uint64   // the value of Pool.freed after the FreeAfter call that added the block
-	mark   gpu.Mark // zero if the stream was capturing a graph and could not be marked
+	number uint64   // the value of Pool.freed after the call that added the block
+	mark   gpu.Mark // zero until the stream has been marked, which is impossible while it captures a graph
 }
 
 func (ps *Pools) acquire(d *gpu.Device) *Pool {
@@ -134,12 +134,20 @@ func (p *Pool) FreeAfter(b []byte, stream uintptr) {
 	if err != nil && !errors.Is(err, gpu.ErrCapture) {
 		return // leak the block, since there is no way to learn when the stream has finished with it
 	}
+	p.addWaiting(b, stream, mark)
+}
+
+// FreeBehind is like FreeAfter, but makes no driver call. It suits small blocks, and a stream that an Executor will soon follow again: the
+// block is free once that Executor's work has finished. Otherwise the stream is marked when the pool runs out of room.
+func (p *Pool) FreeBehind(b []byte, stream uintptr) { p.addWaiting(b, stream, gpu.Mark{}) }
+
+func (p *Pool) addWaiting(b []byte, stream uintptr, mark gpu.Mark) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.waiting = append(p.waiting, waitingBlock{b, stream, p.freed.Add(1), mark})
 }
 
-// freeUpTo frees the blocks that wait for the stream and were added by FreeAfter calls up to the given number. It need not ask the driver,
+// freeUpTo frees the blocks that wait for the stream and were added by calls up to the given number. It need not ask the driver,
 // because the caller has seen later work on that stream complete.
 func (p *Pool) freeUpTo(stream uintptr, number uint64) {
 	p.mu.Lock()
@@ -163,7 +171,7 @@ func (p *Pool) collect() bool {
 	left := p.waiting[:0]
 	for _, w := range p.waiting {
 		if w.mark == (gpu.Mark{}) {
-			w.mark, _ = p.Device.Mark(w.stream) // the capture may have ended
+			w.mark, _ = p.Device.Mark(w.stream)
 		} else if reached, _ := w.mark.Reached(); reached {
 			w.mark.Release()
 			p.blocks.Put(w.b)

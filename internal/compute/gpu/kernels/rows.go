@@ -204,6 +204,9 @@ func (l *Launcher) WeightedSum(dst []byte, terms []vec.Term, ends []int32, dt dt
 	return l.launchWarps(l.weightedSum, len(ends)*int(p.tokenBlocks)*rowThreads/warp, bytesOf(p))
 }
 
+// Uploaded reports whether the last MoveRows or WeightedSum had to upload its lists. If not, the Launcher's next call need not wait for it.
+func (l *Launcher) Uploaded() bool { return l.lists.used > listBytes }
+
 // Reserve allocates enough memory that MoveRows and WeightedSum need no more for up to n rows and numbers, or terms, or tokens. The
 // stream must have finished the last MoveRows or WeightedSum.
 func (l *Launcher) Reserve(n int) error { return l.lists.reserve(20 * n) }

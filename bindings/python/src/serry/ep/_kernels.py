@@ -25,6 +25,18 @@ class StreamEvent:
         torch.accelerator.current_stream(self._stream.device).wait_event(self._event)
 
 
+class LazyEvent:
+    """Is a StreamEvent that is recorded only when another stream waits for it, and so may cover later work too."""
+
+    def __init__(self, device_index: int) -> None:
+        self._stream = torch.accelerator.current_stream(device_index)
+
+    def current_stream_wait(self) -> None:
+        current = torch.accelerator.current_stream(self._stream.device_index)
+        if current != self._stream:
+            current.wait_stream(self._stream)
+
+
 class EventHandle:
     """The work on the current CUDA stream, if the program uses CUDA."""
 
