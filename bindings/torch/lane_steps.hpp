@@ -5,7 +5,7 @@
 #include "lanes.h"
 #include "steps.hpp"
 
-#include <ATen/EmptyTensor.h>
+#include <c10/core/DeviceGuard.h>
 
 namespace serry {
 
@@ -15,13 +15,13 @@ class Allocation {
   // reserve returns the offset of a further output. It must precede allocate.
   int64_t reserve(int64_t bytes) { return std::exchange(bytes_, bytes_ + (bytes + Alignment - 1) / Alignment * Alignment); }
 
-  void allocate(c10::Device device) { memory_ = at::empty({bytes_}, at::device(device).dtype(at::kByte)); }
-  const at::Tensor& memory() const { return memory_; }
-  char* at(int64_t offset) const { return address<char>(memory_) + offset; }
+  // allocate takes the memory on the current device and stream. at::empty would reach the same allocator through the dispatcher.
+  void allocate(c10::Allocator* allocator) { storage_ = c10::Storage(c10::Storage::use_byte_size_t(), bytes_, allocator, true); }
+  char* at(int64_t offset) const { return static_cast<char*>(storage_.mutable_data()) + offset; }
 
   // tensor returns an output, which is contiguous if it has no strides. It is no view to autograd.
   at::Tensor tensor(int64_t offset, at::ScalarType type, at::IntArrayRef sizes, at::IntArrayRef strides = {}) const {
-    auto t = at::detail::make_tensor<c10::TensorImpl>(c10::TensorImpl::VIEW, c10::Storage(memory_.storage()), memory_.key_set(),
+    auto t = at::detail::make_tensor<c10::TensorImpl>(c10::Storage(storage_), c10::DispatchKeySet(c10::DispatchKey::CUDA),
                                                       c10::scalarTypeToTypeMeta(type));
     auto* impl = t.unsafeGetTensorImpl();
     strides.empty() ? impl->set_sizes_contiguous(sizes) : impl->set_sizes_and_strides(sizes, strides);
@@ -33,7 +33,7 @@ class Allocation {
   static constexpr int64_t Alignment = 512; // that of torch's allocator
 
   int64_t bytes_ = 0;
-  at::Tensor memory_;
+  c10::Storage storage_;
 };
 
 // LaneStepState is a step from its dispatch on. Its lane keeps it until its sum is queued.
@@ -195,7 +195,8 @@ class LaneSteps {
     const auto counts = s.tables.reserve(4 * b.local);
     s.sources = s.tables.reserve(4 * places), s.ranges = s.tables.reserve(8 * b.local * b.ranks);
     s.outcome = s.tables.reserve(4 * (1 + b.tokens * (1 + a.top_k)));
-    blocks.allocate(device), s.tables.allocate(device);
+    const c10::DeviceGuard guard(device);
+    blocks.allocate(allocator_), s.tables.allocate(allocator_);
     a.out = blocks.at(rows), a.scales = a.fp8 ? blocks.at(scales) : nullptr;
     a.counts = s.tables.at(counts), a.sources = s.tables.at(s.sources), a.ranges = s.tables.at(s.ranges);
     return {blocks.tensor(rows, b.received_type(), {b.local, room, b.shape.hidden}),
@@ -215,7 +216,7 @@ class LaneSteps {
     auto& lane = lanes_[s->lane];
     if (C10_UNLIKELY(lane.stream && *lane.stream != stream && lane.captured == s->captured)) {
       wait_for_stream(stream, *lane.stream);
-      if (s->stream) record_stream(s->tables.memory(), stream);
+      if (s->stream) record_stream(s->tables.tensor(0, at::kByte, {}), stream);
       for (const auto& t : s->in_use)
         if (t.defined() && t.numel()) record_stream(t, stream);
     }
@@ -243,6 +244,7 @@ class LaneSteps {
     throw py::error_already_set();
   }
 
+  c10::Allocator* const allocator_ = at::empty({0}, at::device(device)).storage().allocator();
   const uint64_t buffer_;
   const py::object explain_;
   std::array<Lane, Count> lanes_;

@@ -168,8 +168,10 @@ class Buffer:
         out: torch.Tensor | None = None,
     ) -> tuple[torch.Tensor, EventOverlap, Hook | None]:
         """Sums the experts' rows at each token's source, and returns (combined_x, event, hook). Lost ranks become 0 in active_ranks."""
-        record = functools.partial(_record, self._pool, active_ranks)
         arguments = x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out, None
+        if self._pool.lanes is not None and isinstance(handle, _lane_steps.LaneHandle):
+            return _lane_steps.combine(self._pool.lanes, arguments, async_finish, lambda: self._watch(active_ranks, timeout_us))
+        record = functools.partial(_record, self._pool, active_ranks)
         if self._pool.lanes is not None or load().capturing(x):
             replay, watch = functools.partial(_replay_combine, timeout_us, record), functools.partial(self._watch, active_ranks, timeout_us)
             if results := _low_latency.combine(arguments, self._pool.lanes, async_finish, replay, watch):

@@ -143,6 +143,9 @@ class Buffer(serry.ep.Buffer):
     low_latency_dispatch = inspect.unwrap(serry.ep.Buffer.low_latency_dispatch)
     low_latency_combine = inspect.unwrap(serry.ep.Buffer.low_latency_combine)
 
+    def _is_plain(self) -> bool:
+        return not (self._masked or self._readmission.due) and super()._is_plain()
+
     def _dispatch_blocks(
         self, x: Any, topk_idx: Any, limit: Any, num_experts: Any, options: tuple[Any, ...], return_recv_hook: bool, async_finish: bool
     ) -> Dispatched:

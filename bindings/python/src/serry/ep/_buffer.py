@@ -18,6 +18,7 @@ from ._base import BufferBase
 from ._errors import Rerun, StepFailed, c_text, is_interrupt, reason
 from ._handle import Handle, Received, handle_of, mistake, step_of
 from ._kernels import Config, EventOverlap, event_after, wait_for
+from ._lane_steps import LaneHandle
 from ._lanes import Unsupported
 from ._padded import Hook
 
@@ -302,6 +303,11 @@ class Buffer(BufferBase):
         """
         limit, stats = num_max_dispatch_tokens_per_rank, (cumulative_local_expert_recv_stats, dispatch_wait_recv_cost_stats)
         options = self.group_size, rows_per_expert, self._only_on, self._column_major_scales, use_fp8, round_scale, use_ue8m0, *stats, layer
+        if (lanes := self._lanes) is not None and self._is_plain():  # a short cut, since each frame counts in a step in kernels
+            try:
+                return _lane_steps.start(lanes, (x, topk_idx, limit, self._share(num_experts)) + options, return_recv_hook, async_finish)
+            except (ValueError, Unsupported):
+                pass
         return self._dispatch_blocks(x, topk_idx, limit, num_experts, options, return_recv_hook, async_finish)
 
     def _dispatch_blocks(
@@ -309,7 +315,10 @@ class Buffer(BufferBase):
     ) -> _padded.Dispatched:
         """Chooses the path of low_latency_dispatch. options are the last arguments of Batch.padded."""
         if (lanes := self._lanes) is not None and self._tries(lanes):
-            checked = functools.partial(self._for_kernels, x, topk_idx, limit, num_experts, options)
+
+            def checked() -> tuple[tuple[Any, ...], _lane_steps.Watch]:
+                return (x, topk_idx, limit, self._share(num_experts), *options), _lane_steps.UNWATCHED
+
             if results := _lane_steps.dispatch(lanes, checked, self._lanes_agreed, return_recv_hook, async_finish):
                 return results
         captured = load().capturing(x)
@@ -327,11 +336,12 @@ class Buffer(BufferBase):
             raise RuntimeError(_graphs.NOT_A_BREAK)
         return _replay.capture_dispatch(batch, experts, functools.partial(self._replay_dispatch, experts), return_recv_hook)
 
-    def _for_kernels(self, x: Any, ids: Any, limit: Any, experts: Any, options: tuple[Any, ...]) -> tuple[Any, _lane_steps.Watch]:
-        local, rest = divmod(self._experts(experts), self.group_size)
+    def _share(self, num_experts: Any) -> int:
+        """Returns the number of local experts in a step in kernels."""
+        local, rest = divmod(self._experts(num_experts), self.group_size)
         if rest:
             raise Unsupported("num_experts is no multiple of the number of ranks")
-        return (x, ids, limit, local) + options, _lane_steps.UNWATCHED
+        return local
 
     def _replay_dispatch(self, experts: int, dispatch: _replay.Dispatch) -> None:
         self._readmit()
@@ -347,7 +357,7 @@ class Buffer(BufferBase):
 
     def get_next_low_latency_combine_buffer(self, handle: Handle) -> torch.Tensor:
         """Returns memory for the experts' results, which low_latency_combine does not copy. It must not be written after that."""
-        if isinstance(handle, _replay.Dispatch | _lane_steps.LaneHandle):
+        if isinstance(handle, _replay.Dispatch | LaneHandle):
             return handle.results()
         return step_of(self._channel, handle, padded=True).results()
 
@@ -377,6 +387,8 @@ class Buffer(BufferBase):
             [tokens, hidden], an event, and the hook or None.
         """
         arguments = x, topk_idx, topk_weights, handle, return_recv_hook, zero_copy, out, combine_wait_recv_cost_stats
+        if self._lanes is not None and isinstance(handle, LaneHandle) and handle.masked is None:  # a short cut, as in the dispatch
+            return _lane_steps.combine(self._lanes, arguments, async_finish, None)
         return self._combine_blocks(arguments, async_finish)
 
     def _combine_blocks(self, arguments: tuple[Any, ...], async_finish: bool) -> _padded.Combined:

@@ -135,6 +135,10 @@ class LaneSetup:
             self._lanes.reset()
             raise
 
+    def _is_plain(self) -> bool:
+        """Reports whether a dispatch on the buffer's lanes needs no preparation and no warning."""
+        return self._channel.link is not None and self._against_lanes() is None
+
     def _tries(self, lanes: Lanes) -> bool:
         """Reports whether a dispatch should try the buffer's lanes."""
         if why := self._against_lanes():

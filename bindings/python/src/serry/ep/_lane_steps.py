@@ -102,11 +102,11 @@ def dispatch(
     try:
         arguments, watch = checked()
         try:
-            step, received, counts, captured = lanes.steps.dispatch(watch, with_hook, None, *arguments)
+            return start(lanes, arguments, with_hook, with_event, watch, fields)
         except Unsupported as error:
             if not _grow(lanes, error.shape, watch):
                 raise
-            step, received, counts, captured = lanes.steps.dispatch(watch, with_hook, None, *arguments)
+        return start(lanes, arguments, with_hook, with_event, watch, fields)
     except StepFailed:
         raise
     except Unsupported as error:
@@ -120,6 +120,13 @@ def dispatch(
             return None
         _fail_all_ranks(lanes, error)
         raise
+
+
+def start(
+    lanes: Lanes, arguments: tuple[Any, ...], with_hook: bool, with_event: bool, watch: Watch = UNWATCHED, fields: int = 5
+) -> Dispatched:
+    """Is the usual case of dispatch. If it raises ValueError or Unsupported, it has queued nothing, and dispatch meets the same error."""
+    step, received, counts, captured = lanes.steps.dispatch(watch, with_hook, None, *arguments)
     if captured:
         lanes.keep_for_graph()
     handle = LaneHandle((None,) * fields)
