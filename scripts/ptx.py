@@ -2,8 +2,8 @@
 """Generate the PTX in internal/compute/gpu/kernels from the CUDA sources there with NVRTC, or check it.
 
 The check generates the PTX again and compares it, and assembles it with ptxas for each supported architecture, where no kernel may
-use local memory. It also checks the fences of the lanes, along every path through their kernels.
-The first run installs NVIDIA's compiler wheels (64 MB) in build/cuda. No GPU is needed.
+use local memory. It also checks the fences of the lanes, along every path through their kernels, and counts their trips to a peer.
+The first run installs NVIDIA's compiler wheels (70 MB) in build/cuda. No GPU is needed.
 """
 
 import argparse
@@ -16,12 +16,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import trips
+
 ROOT = Path(__file__).resolve().parent.parent
 KERNELS = ROOT / "internal/compute/gpu/kernels"
 TOOLS = ROOT / "build/cuda"
 
 # NVRTC 12.0 writes PTX that every CUDA 12 driver accepts. Only later assemblers know sm_100.
-WHEELS = ["nvidia-cuda-nvrtc-cu12==12.0.140", "nvidia-cuda-nvcc-cu12==12.9.86"]
+WHEELS = ["nvidia-cuda-nvrtc-cu12==12.0.140", "nvidia-cuda-nvcc-cu12==12.9.86", "nvidia-cuda-nvdisasm==13.5.76"]
 OPTIONS = ["--gpu-architecture=compute_70", "--std=c++17", "--fmad=false", "--ftz=false", "--prec-div=true"]
 ARCHITECTURES = ["sm_80", "sm_90", "sm_100"]
 
@@ -50,7 +52,7 @@ def install_tools() -> None:
     stamp = TOOLS / ".installed"
     if stamp.exists() and stamp.read_text() == " ".join(WHEELS):
         return
-    print("installing NVRTC and ptxas in build/cuda ...", file=sys.stderr)
+    print("installing NVRTC, ptxas and nvdisasm in build/cuda ...", file=sys.stderr)
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--upgrade", "--target", str(TOOLS)]
     subprocess.run(pip + WHEELS, check=True, timeout=900)
     stamp.write_text(" ".join(WHEELS))
@@ -145,13 +147,18 @@ def main() -> None:
             sys.exit(f"{target.name} is out of date: run scripts/ptx.py")
         for architecture in ARCHITECTURES:
             registers[architecture] |= assemble(target, architecture)
-    if broken := broken_orderings((KERNELS / "lanes.ptx").read_text()):
+    lanes = KERNELS / "lanes.ptx"
+    if broken := broken_orderings(lanes.read_text()):
         sys.exit(f"lanes.ptx lacks these orderings: {'; '.join(broken)}")
+    counted = {name: trips.count(lanes.read_text(), trips.machine_code(TOOLS, lanes, name)) for name in ARCHITECTURES}
+    if any(sum(halves.values()) > trips.LIMIT for halves in counted.values()):
+        sys.exit(f"a step in kernels takes more than {trips.LIMIT} dependent trips to a peer: {counted}")
     if args.json:
         print(json.dumps(registers))
         return
     for architecture, kernels in registers.items():
         print(f"{architecture}: no spills; registers:", ", ".join(f"{name} {count}" for name, count in kernels.items()))
+        print(f"{architecture}: dependent trips to a peer:", ", ".join(f"{name} {count}" for name, count in counted[architecture].items()))
 
 
 if __name__ == "__main__":

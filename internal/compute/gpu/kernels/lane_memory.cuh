@@ -76,6 +76,7 @@ struct Outbox {
   alignas(128) u64 gate[2]; // for each Half; see open_gate
   alignas(128) u64 staged; // counts the senders that have finished; the high half has a bit for each Problem
   alignas(128) u64 summed; // counts the other blocks of a combine that have finished
+  alignas(128) Packed zeros; // a load that is not needed reads these, so that no branch parts it from the others
   // One launch leaves these for the next.
   alignas(128) Lane lane;
   alignas(128) u32 arrivals[kRanks]; // the number of rows from each source
@@ -112,7 +113,8 @@ INLINE Outbox& outbox_at(u64 address) { return *global<Outbox>(address); }
 INLINE Outbox& own(const LaneParams& p) { return outbox_at(p.box); }
 INLINE Page& page_of(const Lane& lane) { return *global<Page>(lane.page); }
 INLINE Mailbox& mailbox_of(const LaneParams& p) { return *global<Mailbox>(p.mailbox); }
-INLINE u64 address(const u64& place) { return __cvta_generic_to_global(&place); }
+template <class T> INLINE u64 address(const T& place) { return __cvta_generic_to_global(&place); }
+INLINE u64 zeros(const LaneParams& p) { return address(own(p).zeros); }
 
 // These macros access a word that other blocks, other GPUs or the host share. scripts/ptx.py finds them by their names.
 #define STRONG(instruction, name, place, ...)                                                      \
@@ -129,6 +131,22 @@ INLINE u64 address(const u64& place) { return __cvta_generic_to_global(&place); 
 #define STORE(name, place, v) WRITE("st.relaxed.sys.global.u64", name, place, v)
 #define SET_BITS(name, place, v) WRITE("red.relaxed.sys.global.or.b64", name, place, v)
 #define ADD(name, place, v) WRITE("red.relaxed.gpu.global.add.u64", name, place, v)
+
+// PULL loads what a peer has staged. scripts/trips.py checks that the loads with one name are under way together.
+#define PULL(name, from)                                                            \
+  ([&] {                                                                            \
+    u32 v;                                                                          \
+    asm volatile("ld.global.u32 %0, [%1]; // " #name : "=r"(v) : "l"((u64)(from))); \
+    return v;                                                                       \
+  }())
+#define PULL_PACKED(name, from)                                           \
+  ([&] {                                                                  \
+    Packed x;                                                             \
+    asm volatile("ld.global.v4.u32 {%0, %1, %2, %3}, [%4]; // " #name     \
+                 : "=r"(x.v[0]), "=r"(x.v[1]), "=r"(x.v[2]), "=r"(x.v[3]) \
+                 : "l"((u64)(from)));                                     \
+    return x;                                                             \
+  }())
 
 INLINE void fence() { asm volatile("fence.acq_rel.sys;" ::: "memory"); }
 INLINE void fence_on_gpu() { asm volatile("fence.acq_rel.gpu;" ::: "memory"); }

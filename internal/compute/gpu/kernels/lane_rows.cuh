@@ -15,11 +15,11 @@ enum FP8 : u32 { kNoFP8, kAnyScales, kRoundScales, kExponents };
 
 // Crew is the senders or the receivers. Neighbouring units go to different blocks.
 struct Crew {
-  u32 block, blocks;
+  u32 block, blocks, warp;
 };
 
 #define EACH_UNIT(u, crew, count) \
-  NO_UNROLL for (u32 u = threadIdx.x / kWarp * crew.blocks + crew.block; u < (count); u += crew.blocks * (kThreads / kWarp))
+  NO_UNROLL for (u32 u = crew.warp * crew.blocks + crew.block; u < (count); u += crew.blocks * (kThreads / kWarp))
 
 INLINE u32 from_thread(u32 k, u32 v) { return __shfl_sync(kWholeWarp, v, k); }
 INLINE u32 threads_with(bool condition) { return __ballot_sync(kWholeWarp, condition); }
@@ -44,10 +44,9 @@ struct Piece {
 
   INLINE static u32 offset(u32 piece, u32 j) { return piece * kPieceBytes + j * kWarpBytes + 16 * thread(); }
 
+  // Beyond the end of the row, read takes its last bytes again.
   INLINE void read(u64 row, u32 piece, u32 bytes) {
-    UNROLL for (u32 j = 0; j < kAhead; j++) {
-      if (offset(piece, j) < bytes) chunks[j] = *global_const<Packed>(row + offset(piece, j));
-    }
+    UNROLL for (u32 j = 0; j < kAhead; j++) chunks[j] = PULL_PACKED(rows, row + min(offset(piece, j), bytes - 16));
   }
 
   INLINE void write(u64 row, u32 piece, u32 bytes) const {
@@ -126,9 +125,9 @@ INLINE void stage(const LaneParams& p, Crew crew) {
   }
 }
 
-// rows_of gives the number of rows that each contributor below a rank has for a local expert.
-INLINE void rows_of(const LaneParams& p, const Members& members, u32 below, u32 e, u32 (&rows)[kRanks]) {
-  EACH_RANK(r) rows[r] = r < below && members.outbox[r] ? outbox_at(members.outbox[r]).counts[p.rank * p.local_experts + e] : 0;
+// count_at returns the address of a contributor's number of rows for a local expert, or of a zero.
+INLINE u64 count_at(const LaneParams& p, const Members& members, u32 r, bool wanted, u32 e) {
+  return wanted && members.outbox[r] ? address(outbox_at(members.outbox[r]).counts[p.rank * p.local_experts + e]) : zeros(p);
 }
 
 INLINE u32 sum_of(const u32 (&rows)[kRanks]) {
@@ -141,7 +140,7 @@ INLINE u32 sum_of(const u32 (&rows)[kRanks]) {
 INLINE void describe_block(const LaneParams& p, const Members& members, u32 e) {
   if (e >= p.local_experts) return;
   u32 rows[kRanks], first = 0;
-  rows_of(p, members, kRanks, e, rows);
+  EACH_RANK(r) rows[r] = PULL(counts, count_at(p, members, r, true, e));
   u32 total = sum_of(rows);
   if (total > room_of_expert(p)) {
     report_mistake(p, kOverflow);
@@ -172,19 +171,20 @@ struct Unit {
 // It takes two trips to the source: one for the entries, and one for all else.
 INLINE void gather_piece(const LaneParams& p, const Members& members, Unit unit, u32 bytes) {
   const u64 source = members.outbox[unit.source], token = token_at(p, source, unit.row);
-  Entry entry = {kNone};
-  if (thread() < p.top_k) entry = outbox_at(source).entries[unit.row * p.top_k + thread()];
+  const Entry& choice = outbox_at(source).entries[unit.row * p.top_k + min(thread(), p.top_k - 1)];
+  const u32 expert = PULL(entries, address(choice.expert)), numbers = PULL(entries, address(choice.place));
+  const Entry entry = {thread() < p.top_k ? expert : kNone, (u16)numbers, (u16)(numbers >> 16)};
   const u32 e = entry.expert - p.rank * p.local_experts, room = room_of_expert(p);
   const bool local = e < p.local_experts && entry.slot < kMaxChoices;
   if (!threads_with(local)) return;
 
   const u32 group = p.fp8 == kExponents ? 512 : 128, words = p.hidden / group, i = unit.piece * (kPieceBytes / group) + thread();
   const bool has_scale = p.fp8 && thread() < kPieceBytes / group && i < words;
-  Piece piece = {};
-  u32 before[kRanks];
+  Piece piece;
+  u32 before[kRanks] = {};
   piece.read(token, unit.piece, bytes);
-  const u32 scale = has_scale ? word(token + bytes, i) : 0;
-  rows_of(p, members, local ? unit.source : 0, e, before);
+  const u32 scale = PULL(rows, has_scale ? token + bytes + 4 * i : zeros(p));
+  UNROLL for (u32 r = 0; r < kRanks - 1; r++) before[r] = PULL(rows, count_at(p, members, r, local && r < unit.source, e));
 
   const u32 place = sum_of(before) + entry.place, row = local && place < room ? e * room + place : kNone;
   if (!unit.piece && local) own(p).rows[unit.source][entry.slot] = row;
@@ -241,13 +241,13 @@ INLINE void pack(const LaneParams& p, Crew crew) {
 
   const u32 bytes = row_bytes(p), pieces = pieces_of(bytes, kPieceBytes);
   const u32 slots = open && has(set, r) && !(p.in_place && r == p.rank) ? arrived : 0, all = p.ranks * largest(slots) * pieces;
-  const Crew reversed = {crew.blocks - 1 - crew.block, crew.blocks}; // so that a small step does not wait for choose
+  const Crew reversed = {crew.blocks - 1 - crew.block, crew.blocks, crew.warp}; // so that a small step does not wait for choose
   EACH_UNIT(u, reversed, all) {
     const Unit unit(p, u, pieces);
     if (unit.row >= from_thread(unit.source, slots) || !has_slot(p, unit.row)) continue;
     const u32 row = box.rows[unit.source][unit.row];
     if (row >= p.local_experts * room_of_expert(p)) continue;
-    Piece piece = {};
+    Piece piece;
     piece.read(p.x + (u64)row * bytes, unit.piece, bytes);
     piece.write(result_at(p, p.box, unit.source, unit.row), unit.piece, bytes);
   }
@@ -278,10 +278,10 @@ INLINE void sum_piece(const LaneParams& p, const Members& members, u32 t, u32 at
     const u64 results = p.in_place && term.owner() == p.rank ? p.x : result_at(p, outbox, p.rank, 0);
     const u64 row = outbox ? results + (u64)term.row() * row_bytes(p) : 0;
     const u32 weight = outbox ? term.weight : 0; // a missing term adds +0, which changes no sum that began with +0
-    Packed chunks[kTerms] = {};
+    Packed chunks[kTerms];
     UNROLL for (u32 j = 0; j < kTerms; j++) {
       const u64 from = __shfl_sync(kWholeWarp, row, j);
-      if (from && at < row_bytes(p)) chunks[j] = *global_const<Packed>(from + at);
+      chunks[j] = PULL_PACKED(results, from && at < row_bytes(p) ? from + at : zeros(p));
     }
     UNROLL for (u32 j = 0; j < kTerms; j++) {
       const u32 share = from_thread(j, weight);

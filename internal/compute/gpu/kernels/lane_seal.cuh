@@ -250,13 +250,11 @@ template <Half half> INLINE u32 decide(const LaneParams& p, Lane& lane, u32& set
   return kFine;
 }
 
-// claim_parts tells each source's predecessor, before the results that it may still read are overwritten.
+// claim_parts tells each source's predecessor, before the results that it may still read are overwritten. A fence must follow.
 INLINE void claim_parts(const LaneParams& p, u32 set, u64 tag) {
   u32 unclaimed = 0;
   EACH_RANK(r) unclaimed |= (u32)(own(p).part_tag[r] != tag) << r & set;
-  if (!unclaimed) return;
-  SLOWLY_EACH_RANK(r) if (has(unclaimed, r)) STORE(part, own(p).part_tag[r], tag);
-  fence();
+  if (unclaimed) SLOWLY_EACH_RANK(r) if (has(unclaimed, r)) STORE(part, own(p).part_tag[r], tag);
 }
 
 // count_in_vain tells the host of a dispatch on a lane that is out. The host decides when that has gone on for too long.

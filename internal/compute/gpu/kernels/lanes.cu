@@ -10,14 +10,15 @@ namespace serry_kernels {
 
 template <Half half> INLINE void run(const LaneParams& p) {
   __shared__ Members members;
+  const u32 warp = from_thread(0, threadIdx.x / kWarp); // the shuffle shows the assembler that a warp stays together
   if (blockIdx.x < p.senders) {
-    const Crew crew = {blockIdx.x, p.senders};
+    const Crew crew = {blockIdx.x, p.senders, warp};
     if (half == kDispatch) stage(p, crew);
     else pack(p, crew);
     return finish_sending(p);
   }
   if (blockIdx.x > p.senders) {
-    const Crew crew = {blockIdx.x - p.senders - 1, p.receivers};
+    const Crew crew = {blockIdx.x - p.senders - 1, p.receivers, warp};
     await_gate<half>(p, members);
     if (half == kDispatch) return gather(p, members, crew);
     sum(p, members, crew);
