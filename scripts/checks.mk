@@ -183,6 +183,7 @@ check-gpu-bench:
 	$(step) 10m build/venv/bin/python $(gpu_steps) ep
 	$(step) 10m env SERRY_EP_KERNELS=on build/venv/bin/python $(gpu_steps) ep
 	$(step) 10m --accept 77 $(PEER_PYTHON) $(gpu_steps) ep --theirs
+	$(step) 10m build/venv/bin/python $(gpu_steps) streams
 	$(step) 10m env SERRY_EP_KERNELS=on build/venv/bin/python $(gpu_steps) mooncake
 	$(step) 10m --accept 77 $(PEER_PYTHON) $(gpu_steps) mooncake --theirs
 	$(step) 10m build/venv/bin/python $(gpu_steps) transfer

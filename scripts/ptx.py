@@ -28,7 +28,7 @@ OPTIONS = ["--gpu-architecture=compute_70", "--std=c++17", "--fmad=false", "--ft
 ARCHITECTURES = ["sm_80", "sm_90", "sm_100"]
 
 # In a kernel of the lanes, every path from the first access to the second must have a fence. "entry" stands for the accesses
-# of earlier kernels, and "ret" for those of later ones. litmus/README.md has the reasons. The fence of a rank that is alone need
+# of earlier kernels, and "ret" for those of later ones. ORDERING.md there has the reasons. The fence of a rank that is alone need
 # not have system scope.
 STEP = ["ld staged < atom publish", "ld staged < st sealed", "ld staged < st flag", "ld flag < st decided", "ld seal < ld own"]
 FENCED = {

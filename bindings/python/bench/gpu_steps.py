@@ -2,8 +2,10 @@
 
   python gpu_steps.py ep          through the module deep_ep, with a rank on each GPU: eagerly, and replayed from a CUDA graph
   python gpu_steps.py mooncake    the same through mooncake.ep
+  python gpu_steps.py streams     8 ranks of serry's mooncake.ep as streams of one process on one GPU, replayed
   python gpu_steps.py transfer    through mooncake.engine, from the first GPU to the last
 
+Steps have DeepSeek-V3's shape, with FP8 out and bfloat16 back, and their sums are checked. Their experts take no time.
 It uses only those interfaces, so a Python that has DeepEP or Mooncake itself gives their times. It exits with 77 if the module is
 missing, or if --theirs is given and the module is serry's. With SERRY_EP_KERNELS=on, serry's steps run in kernels.
 """
@@ -11,17 +13,20 @@ missing, or if --theirs is given and the module is serry's. With SERRY_EP_KERNEL
 from __future__ import annotations
 
 import argparse
+import functools
 import importlib.metadata
 import importlib.util
 import json
+import os
 import statistics
 import sys
 import tempfile
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 if importlib.util.find_spec("torch") is None:
     print(f"{sys.executable} has no torch")
@@ -32,83 +37,133 @@ import torch.distributed as dist
 import torch.multiprocessing
 
 Row = dict[str, Any]
+Calls = tuple[Callable[..., Any], Callable[..., Any]]
 
 
-def timed(step: Callable[[], None], calls: int, **case: Any) -> Row:
-    """Returns the times of a step, including the wait for its stream. The first fifth of the calls warm up."""
-    took = []
+class Shape(NamedTuple):
+    tokens: tuple[int, ...] = (1, 16, 128)
+    hidden: int = 7168
+    experts: int = 256
+    top_k: int = 8
+    steps: int = 100  # in a graph
+
+
+DEEPSEEK = Shape()
+
+
+def timed(run: Callable[[], object], calls: int, steps: int = 1, **case: Any) -> Row:
+    """Returns the times of a step, including its share of the wait for the stream. The first fifth of the calls warm up."""
+    took, wait = [], torch.cuda.current_stream().synchronize
     for _ in range(calls):
         began = time.perf_counter()
-        step()
-        torch.accelerator.current_stream().synchronize()
-        took.append((time.perf_counter() - began) * 1e6)
+        run()
+        wait()
+        took.append((time.perf_counter() - began) * 1e6 / steps)
     took = sorted(took[calls // 5 :])
     return case | {"median_us": round(statistics.median(took), 1), "p99_us": round(took[len(took) * 99 // 100], 1)}
 
 
-def interface(name: str, device: torch.device, tokens: int, hidden: int, experts: int) -> tuple[Callable[..., Any], Callable[..., Any]]:
+def interface(name: str, device: torch.device, shape: Shape) -> Calls:
     """Returns the dispatch and the combine of a new buffer."""
-    ranks = dist.get_world_size()
+    ranks, limit, hidden, experts = dist.get_world_size(), max(shape.tokens), shape.hidden, shape.experts
     if name == "mooncake":
         kind = importlib.import_module("mooncake.mooncake_ep_buffer").Buffer
         active = torch.ones(ranks, dtype=torch.int32, device=device)
-        buffer = kind(dist.group.WORLD, kind.get_ep_buffer_size_hint(tokens, hidden, ranks, experts))
+        buffer = kind(dist.group.WORLD, kind.get_ep_buffer_size_hint(limit, hidden, ranks, experts))
         return (
-            lambda x, ids: buffer.dispatch(x, ids, active, tokens, experts, -1, use_fp8=True),
+            lambda x, ids: buffer.dispatch(x, ids, active, limit, experts, -1, use_fp8=True),
             lambda y, ids, weights, handle, out: buffer.combine(y, ids, weights, active, -1, handle, out=out),
         )
     kind = importlib.import_module("deep_ep").Buffer
-    size, more = kind.get_low_latency_rdma_size_hint(tokens, hidden, ranks, experts), {"enable_shrink": True} if is_ours() else {}
+    size, more = kind.get_low_latency_rdma_size_hint(limit, hidden, ranks, experts), {"enable_shrink": True} if is_ours() else {}
     buffer = kind(dist.group.WORLD, 0, size, low_latency_mode=True, num_qps_per_rank=experts // ranks, **more)
-    return lambda x, ids: buffer.low_latency_dispatch(x, ids, tokens, experts), buffer.low_latency_combine
+    return lambda x, ids: buffer.low_latency_dispatch(x, ids, limit, experts), buffer.low_latency_combine
 
 
 def is_ours() -> bool:
     return "serry.ep" in sys.modules
 
 
-def ep(
-    device: torch.device, calls: int, name: str = "ep", tokens: int = 128, hidden: int = 7168, local_experts: int = 32, top_k: int = 8
-) -> list[Row]:
-    """Dispatches FP8 and combines bf16. On 8 GPUs the default sizes are DeepSeek-V3's."""
-    ranks = dist.get_world_size()
-    experts = local_experts * ranks
-    torch.manual_seed(dist.get_rank())
-    made = torch.randn(tokens, hidden).bfloat16(), torch.rand(tokens, experts).topk(top_k).indices, torch.rand(tokens, top_k)
-    x, ids, weights = (t.to(device) for t in made)
-    y = torch.ones(local_experts, ranks * tokens, hidden, dtype=torch.bfloat16).to(device)
-    out = torch.empty_like(x)
-    dispatch, combine = interface(name, device, tokens, hidden, experts)
+class Step:
+    """A step of one rank. Each expert's results are a small number of its own, so that the sums are exact."""
 
-    def step() -> Any:
-        handle = dispatch(x, ids)[2]
-        combine(y, ids, weights, handle, out=out)
+    def __init__(self, calls: Calls, device: torch.device, shape: Shape, tokens: int, rank: int, ranks: int) -> None:
+        torch.manual_seed(rank)
+        values, ids = torch.arange(shape.experts) % 7 + 1.0, torch.rand(tokens, shape.experts).topk(shape.top_k).indices
+        x, weights = torch.randn(tokens, shape.hidden).bfloat16(), torch.randint(1, 5, ids.shape) / 4
+        self.sums, (self.dispatch, self.combine) = (values[ids] * weights).sum(1, keepdim=True), calls
+        self.x, self.ids, self.weights, self.out = (t.to(device) for t in (x, ids, weights, x))
+        own = values.view(ranks, -1, 1, 1)[rank].bfloat16().to(device)
+        self.results = own.expand(-1, ranks * max(shape.tokens), shape.hidden).contiguous()
+
+    def run(self) -> Any:
+        handle = self.dispatch(self.x, self.ids)[2]
+        self.combine(self.results, self.ids, self.weights, handle, out=self.out)
         return handle
 
-    in_kernels = type(step()).__name__ == "LaneHandle" or not is_ours()
+    def check(self) -> None:
+        if not self.out.cpu().eq(self.sums).all():
+            sys.exit("a step has given wrong sums")
+        self.out.zero_()
 
-    def checked(case: str, run: Callable[[], None]) -> Row:
-        out.zero_()
-        row = timed(run, calls, case=case, in_kernels=in_kernels, ranks=ranks, tokens=tokens, hidden=hidden)
-        torch.testing.assert_close(out.cpu()[:, 0].float(), made[2].sum(1), rtol=2e-2, atol=0)
-        return row
+    def captured(self, steps: int, with_breaks: bool) -> Callable[[], None]:
+        """Returns the replay of a CUDA graph. The host's path of serry needs breaks, and all others get a whole graph."""
+        if with_breaks:
+            sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
+            graph = capture = importlib.import_module("gpu_torch").BreakableGraph()
+        else:
+            graph = torch.cuda.CUDAGraph()
+            capture = torch.cuda.graph(graph)
+        with torch.cuda.stream(torch.cuda.Stream()), capture:
+            for _ in range(steps):
+                self.run()
+        replay: Callable[[], None] = graph.replay
+        return replay
 
-    eager = checked("dispatch and combine", step)
-    return [eager, checked("replayed dispatch and combine", captured(step, with_breaks=not in_kernels))]
+
+def ep(device: torch.device, calls: int, name: str = "ep", shape: Shape = DEEPSEEK) -> list[Row]:
+    rows, buffer, ranks = [], interface(name, device, shape), dist.get_world_size()
+    for tokens in shape.tokens:
+        step = Step(buffer, device, shape, tokens, dist.get_rank(), ranks)
+        in_kernels = type(step.run()).__name__ == "LaneHandle" or not is_ours()
+        step.check()
+        case = {"in_kernels": in_kernels, "ranks": ranks, "tokens": tokens}
+        rows.append(timed(step.run, calls, case="eager", **case))
+        step.check()
+        rows.append(timed(step.captured(shape.steps, not in_kernels), calls // 20 + 1, shape.steps, case="replayed", **case))
+        step.check()
+    return rows
 
 
-def captured(step: Callable[[], None], with_breaks: bool) -> Callable[[], None]:
-    """Returns the replay of a CUDA graph of a step. The host's path of serry needs breaks, and all others get a whole graph."""
-    if with_breaks:
-        sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
-        graph = capture = importlib.import_module("gpu_torch").BreakableGraph()
-    else:
-        graph = torch.cuda.CUDAGraph()
-        capture = torch.cuda.graph(graph)
-    with torch.cuda.stream(torch.cuda.Stream()), capture:
-        step()
-    replay: Callable[[], None] = graph.replay
-    return replay
+def streams(device: torch.device, calls: int, ranks: int = 8, shape: Shape = DEEPSEEK) -> list[Row]:
+    """Shows what the protocol between ranks costs, without the latency of NVLink. Each rank has its share of the multiprocessors."""
+    kind, store, limit = importlib.import_module("mooncake.ep").Buffer, dist.HashStore(), max(shape.tokens)
+    buffers, queues = [kind.create_elastic(rank=rank, tcp_store_group=store) for rank in range(ranks)], []
+    for buffer in buffers:
+        buffer.update_memory_buffers(ranks, shape.experts // ranks, kind.get_rdma_size_hint(limit, shape.hidden, ranks, shape.experts))
+        queues.append(torch.cuda.Stream(device))
+    with ThreadPoolExecutor(ranks, initializer=torch.cuda.set_device, initargs=(device,)) as pool:
+        list(pool.map(lambda buffer: buffer.connect_ranks(range(ranks)), buffers))
+    rows = []
+    for tokens in shape.tokens:
+        steps = []
+        for rank, b in enumerate(buffers):
+            dispatch = functools.partial(b.dispatch, num_max_dispatch_tokens_per_rank=limit, num_experts=shape.experts)
+            steps.append(Step((dispatch, b.combine), device, shape, tokens, rank, ranks))
+        replays = [step.captured(shape.steps, False) for step in steps]
+
+        def replay_all(replays: list[Callable[[], None]] = replays) -> None:
+            for queue, replay in [*zip(queues, replays, strict=True)] * 4:  # the first has to wait for the others' launches
+                with torch.cuda.stream(queue):
+                    replay()
+            torch.cuda.synchronize()
+
+        rows.append(timed(replay_all, calls // 50 + 1, 4 * shape.steps, case="streams", in_kernels=True, ranks=ranks, tokens=tokens))
+        for step in steps:
+            step.check()
+    for buffer in buffers:
+        buffer.destroy()
+    return rows
 
 
 def transfer(device: torch.device, calls: int, blocks: int = 4096, block: int = 32 << 10) -> list[Row]:
@@ -145,16 +200,17 @@ def rank_main(rank: int, ranks: int, folder: str, args: argparse.Namespace, who:
         importlib.import_module("mooncake.pg")  # registers the backend
         backend = "mooncake"
     dist.init_process_group(backend, f"file://{folder}/store", timedelta(minutes=5), ranks, rank)
-    rows = transfer(device, args.calls) if args.what == "transfer" else ep(device, args.calls, args.what)
+    measure = {"transfer": transfer, "streams": streams}.get(args.what) or functools.partial(ep, name=args.what)
+    rows = measure(device, args.calls)
     for row in rows if rank == 0 else ():
-        print(json.dumps({"who": who} | row), flush=True)
+        print(json.dumps({"who": who, "gpu": torch.cuda.get_device_name(device)} | row), flush=True)
     dist.destroy_process_group()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("what", choices=["ep", "mooncake", "transfer"])
-    parser.add_argument("--calls", type=int, default=200, help="for each case (default: 200)")
+    parser.add_argument("what", choices=["ep", "mooncake", "streams", "transfer"])
+    parser.add_argument("--calls", type=int, default=1000, help="for each case; a graph is replayed less often (default: 1000)")
     parser.add_argument("--theirs", action="store_true", help="measure only a module that is not serry's")
     args = parser.parse_args()
     module = "deep_ep" if args.what == "ep" else "mooncake"
@@ -164,7 +220,9 @@ def main() -> None:
         sys.exit(77)
     if not torch.cuda.is_available():
         sys.exit(f"the torch of {sys.executable} finds no GPU")
-    ranks = torch.cuda.device_count() if args.what != "transfer" else 2
+    ranks = {"transfer": 2, "streams": 1}.get(args.what, torch.cuda.device_count())
+    if args.what == "streams":  # a stream that shares its hardware queue could wait behind a kernel that waits for it
+        os.environ.update(SERRY_EP_KERNELS="on", SERRY_EP_SHARE_GPU="on", CUDA_DEVICE_MAX_CONNECTIONS="32")
     with tempfile.TemporaryDirectory() as folder:
         torch.multiprocessing.spawn(rank_main, (ranks, folder, args, who), nprocs=ranks)
 

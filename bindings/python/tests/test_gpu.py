@@ -348,10 +348,10 @@ def step_benchmarks(rank, device):
     sys.path.insert(0, str(pathlib.Path(__file__).parents[1] / "bench"))
     import gpu_steps
 
-    return gpu_steps.ep(device, 2, tokens=4, hidden=256, local_experts=2, top_k=2) + gpu_steps.transfer(device, 2, blocks=8, block=64)
+    return gpu_steps.ep(device, 2, shape=gpu_steps.Shape((4,), 256, 4, 2, 2)) + gpu_steps.transfer(device, 2, blocks=8, block=64)
 
 
 @gpu_torch.simulated
 def test_benchmarks_of_steps_and_transfers_run(run):
     rows, _ = run(step_benchmarks, 2)
-    assert [row["case"] for row in rows] == ["dispatch and combine", "replayed dispatch and combine", "write", "write"]
+    assert [row["case"] for row in rows] == ["eager", "replayed", "write", "write"]

@@ -404,10 +404,14 @@ def test_a_rejoin_needs_no_new_capture(tmp_path):
 
 
 def benchmarks(rank, device):
-    ep = runpy.run_path(os.path.join(os.path.dirname(__file__), "../bench/gpu_steps.py"))["ep"]
-    return [row for name in ("ep", "mooncake") for row in ep(device, 2, name, tokens=4, hidden=256, local_experts=2, top_k=2)]
+    bench = runpy.run_path(os.path.join(os.path.dirname(__file__), "../bench/gpu_steps.py"))
+    shape = bench["Shape"]((1, 4), 256, 4, 2, 2)
+    rows = [row for name in ("ep", "mooncake") for row in bench["ep"](device, 2, name, shape)]
+    os.environ["SERRY_EP_SHARE_GPU"] = "on"
+    return rows + bench["streams"](device, 2, 2, shape) if rank == 0 else rows
 
 
+@gpu_torch.simulated
 def test_the_benchmarks_run_in_kernels(run):  # noqa: F811
     pytest.importorskip("mooncake.ep")
-    assert [row["in_kernels"] for row in run(benchmarks, 2, env=ON)[0]] == [True] * 4
+    assert [row["in_kernels"] for row in run(benchmarks, 2, env=ON)[0]] == [True] * 10

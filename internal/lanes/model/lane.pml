@@ -2,7 +2,7 @@
  *
  * Each GPU runs without its host. A view change may come at any time and evict any ranks, and each host learns of it
  * in its own time. An evicted rank's GPU either halts or runs on. Paxos is one atomic step. Memory is sequentially
- * consistent: the litmus tests beside the kernels cover the fences.
+ * consistent: ORDERING.md beside the kernels covers the fences.
  *
  * N ranks run OPS operations in session 0, through up to VIEWS view changes. With DEADLINES, a gate may give up, and
  * a view change may fail the session. NEXT says what follows:
