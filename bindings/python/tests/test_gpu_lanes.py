@@ -308,16 +308,17 @@ def costs(rank, device):
 
     step()
     nothing, eager = counted(lambda: None)[0], counted(step)[0]
-    assert (eager["launches"], eager["waits"]) == (9, nothing["waits"])
+    assert (eager["launches"], eager["waits"]) == (4, nothing["waits"])
     whole, allocations = counted(step_without_hooks)[0], counted(lambda: [x.new_empty(1) for _ in range(3)])[0]
-    assert whole["calls"] <= allocations["calls"] + whole["launches"] + 4  # each half asks about the capture and the context
+    assert whole["launches"] == 2
+    assert whole["calls"] <= allocations["calls"] + 6  # each half also asks about the capture and the context
     graph = torch.cuda.CUDAGraph(keep_graph=True)
     with torch.cuda.graph(graph):
         step()
     nodes = ctypes.c_size_t()
     driver.call("cuGraphGetNodes", graph.raw_cuda_graph(), 0, ctypes.byref(nodes))
     graph.replay()
-    assert nodes.value == 9 and counted(graph.replay) == counted(captured(x.neg, torch.cuda.CUDAGraph)[0].replay)
+    assert nodes.value == 4 and counted(graph.replay) == counted(captured(x.neg, torch.cuda.CUDAGraph)[0].replay)
 
     sent, before = [layer.dispatch(x, ids) for _ in range(2)], driver.counts()["launches"]
     with pytest.raises(RuntimeError, match="at most two steps"):

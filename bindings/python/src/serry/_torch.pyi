@@ -237,8 +237,8 @@ class Step:
 class LaneSteps:
     group: Any
     active: torch.Tensor | None
-    def dispatch(self, watch: Any, with_hook: bool, announce_on: int | None, *padded: Any) -> tuple[LaneStep, Any, torch.Tensor, bool]:
-        """Takes the arguments of Batch.padded. It returns the step, the rows and any scales, their counts, and whether it is captured."""
+    dispatch: Callable[..., tuple[LaneStep, Any, torch.Tensor, bool]]
+    """Takes watch, with_hook, announce_on and the arguments of Batch.padded. The last result tells whether the step is captured."""
     def combine(
         self, step: LaneStep | None, x: Any, ids: Any, weights: Any, out: Any, zero_copy: bool, watch: Any, with_hook: bool
     ) -> torch.Tensor: ...
