@@ -137,6 +137,39 @@ func TestGPUStepInTheCallersMemory(t *testing.T) {
 	})
 }
 
+// A caller that keeps to the order of its stream gets the same bits. Without peers, a small step then waits only for its ids, twice.
+func TestGPUStepInStreamOrder(t *testing.T) {
+	for _, ranks := range []int{1, 3} {
+		cfg := small(t, ranks, 1, Fail)
+		cfg.Layout, cfg.FP8, cfg.MaxTokens = Padded, true, 200
+		bothLinks(t, func(t *testing.T, pc pg.Config) {
+			onGPUs(t, ranks, pc, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
+				for step, tokens := range []int{2, 8, 200, 0, 8} { // the lists for 200 tokens must be uploaded
+					c, b := gpuOf(buf), randomBatch(15, uint64(w.Rank()), uint64(step), &cfg, tokens)
+					stepCtx, in, out := paddedOnGPU(ctx, buf, b)
+					stepCtx = gpu.InStreamOrder(context.WithoutCancel(stepCtx))
+					var used [2]gputest.Calls
+					before := gputest.CallCounts()
+					h := must(buf.DispatchBatch(stepCtx, in))
+					used[0] = gputest.CallsSince(before)
+					y := must(h.YTensor())
+					must(0, errors.Join(c.stream.Synchronize(ctx), runExperts(buf, h, y)))
+					before = gputest.CallCounts()
+					rep := must(buf.CombineTensor(stepCtx, h, y, nil, out))
+					used[1] = gputest.CallsSince(before)
+					h.Release()
+					must(0, c.stream.Synchronize(ctx))
+					must(0, checkOutput(buf, b, out, rep.Active, rep.Active))
+					if ranks == 1 && tokens <= 8 && (used[0].Waits > 1 || used[1].Waits > 1 || used[0].Copies+used[1].Copies > 0) {
+						return fmt.Errorf("a step of %d tokens has made the calls %+v", tokens, used)
+					}
+				}
+				return nil
+			})
+		})
+	}
+}
+
 // The last rank to start has queued its unpack when it releases the step.
 func TestGPUReleasedStepLeavesItsDestinationAlone(t *testing.T) {
 	cfg := small(t, 2, 1, Fail)

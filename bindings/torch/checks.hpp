@@ -57,6 +57,14 @@ inline at::Tensor tensor(std::string_view name, py::handle value, Types types, S
   refuse(name, " must have the shape [", c10::Join(", ", wanted), "], but has ", t.sizes());
 }
 
+// is_backed reports whether a contiguous tensor is aligned and lies within its storage, which a program can free or shrink.
+// The library need not ask the driver about such a tensor.
+inline bool is_backed(const at::Tensor& t) {
+  if (!t.numel()) return true;
+  const auto start = reinterpret_cast<uintptr_t>(t.storage().data());
+  return start && start % t.itemsize() == 0 && t.storage_offset() * t.itemsize() + t.nbytes() <= t.storage().nbytes();
+}
+
 // target checks a tensor that is written in place.
 inline at::Tensor target(std::string_view name, py::handle value, Types types, Shape shape, On on) {
   auto t = tensor(name, value, types, shape, on);

@@ -126,7 +126,7 @@ template <class Mask> void bind_steps(py::module_& m, Mask mask) {
       .def_readonly("ue8m0", &Batch::ue8m0)
       .def_readonly("column_major", &Batch::column_major)
       .def_property_readonly("differentiable", [](const Batch& b) { return in_graph(b.rows); })
-      .def_property_readonly("needs_epilogue", [](const Batch& b) { return b.stats.defined() || in_graph(b.rows) || !b.device.is_cpu(); })
+      .def_property_readonly("needs_epilogue", [](const Batch& b) { return b.stats.defined() || in_graph(b.rows) || b.ue8m0; })
       .def("empty_scales", &Batch::empty_scales)
       .def("blocks", &Batch::blocks)
       .def("capture", &Batch::capture);

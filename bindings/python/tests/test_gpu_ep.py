@@ -155,6 +155,14 @@ def alone(rank, device):
             sums = out.cpu()
         torch.testing.assert_close(sums[:, 0].float(), weights.cpu().sum(1), rtol=1e-2, atol=0)
         assert counts.cpu().tolist() == ids.flatten().bincount(minlength=256).tolist()
+        assert step < 2 or used["calls"] - used["polls"] <= 33, used
+    freed = torch.empty(17, HIDDEN, dtype=x.dtype, device=device)[1:]
+    freed.untyped_storage().resize_(0)
+    with pytest.raises(serry.ep.StepFailed, match="freed"):
+        buffer.low_latency_dispatch(freed, on_gpu, 16, 256)
+    handle = buffer.low_latency_dispatch(x, on_gpu, 16, 256)[2]
+    with pytest.raises(serry.ep.StepFailed, match="freed"):
+        buffer.low_latency_combine(y, on_gpu, weights, handle, out=freed)
 
 
 @gpu_torch.simulated

@@ -88,6 +88,45 @@ func TestARefusedStreamIsNoFailure(t *testing.T) {
 	require.Equal(t, []byte("\x00ew"), gputest.Download(t, b))
 }
 
+// Detached work may run much later, so its block must not be reused until work behind it on the same stream has finished.
+func TestGPUDetachedWorkKeepsItsBlock(t *testing.T) {
+	d := gputest.Open(t, 0)
+	x, err := New(new(Pools), d)
+	require.NoError(t, err)
+	defer x.Close()
+	slow, other, caller := gputest.NewStream(t, d), gputest.NewStream(t, d), gputest.Upload(t, d, []byte("ones"))
+	block, err := x.Alloc(4)
+	require.NoError(t, err)
+	isFree := func() bool {
+		b, err := x.Alloc(4)
+		require.NoError(t, err)
+		defer x.Free(b)
+		return gpu.Address(b) == gpu.Address(block)
+	}
+	release := gputest.Hold(t, slow)
+	defer release()
+	x.Follow(slow.Handle())
+	x.Zero(block)
+	x.Copy(caller, block)
+	running, err := x.Detach(time.Minute)
+	require.NoError(t, err)
+	require.True(t, running)
+	x.FreeBehind(block, slow.Handle())
+
+	x.Follow(other.Handle())
+	require.NoError(t, x.Finish(time.Minute))
+	require.False(t, isFree(), "another stream has finished")
+	x.Follow(slow.Handle())
+	_, err = x.Detach(time.Minute)
+	require.NoError(t, err)
+	require.False(t, isFree(), "nothing has waited for the stream")
+	release()
+	x.Follow(slow.Handle())
+	require.NoError(t, x.Finish(time.Minute))
+	require.True(t, isFree())
+	require.Equal(t, make([]byte, 4), gputest.Download(t, caller))
+}
+
 func TestReservationsAddUpAndEndWithTheirOwners(t *testing.T) {
 	gputest.Simulated(t)
 	const n = 4 << 20

@@ -14,7 +14,8 @@
 // It honours CUDA_VISIBLE_DEVICES, and reads these variables at each use, with the prefix SERRY_TEST_CUDA_: GPUS (8), VERSION (12000),
 // CAPABILITY (90), MEMORY (bytes of each GPU, for each process), PEER, ATOMICS, VMM, RDMA, DMABUF, FLUSH and READ_ONLY (1; 0 takes the
 // feature away), POINTER_NEEDS_CONTEXT (0), IMPORT_HIDDEN (0; 1 allows the import of memory from a GPU that is not visible), and
-// KERNELS (1; with 0 they do nothing, so that the host's time can be measured). ORDERING (0) says for whom
+// KERNELS (1; with 0 they do nothing, so that the host's time can be measured; a step of ep then sees the expert
+// ids of the last step whose kernels ran). ORDERING (0) says for whom
 // a NIC's writes need no flush: 100 is the owner, and 200 all GPUs. With MAPPING_WAITS (0), cuMemSetAccess
 // and cuMemUnmap wait for all work. HOST_POINTERS (1) lets kernels access registered host memory,
 // if it was registered as mapped.
