@@ -122,13 +122,11 @@ template <class Mask> void bind_steps(py::module_& m, Mask mask) {
       .def_readonly("stats", &Batch::stats)
       .def_readonly("local", &Batch::local)
       .def_readonly("ranks", &Batch::ranks)
-      .def_readonly("layer", &Batch::layer)
       .def_readonly("ue8m0", &Batch::ue8m0)
       .def_readonly("column_major", &Batch::column_major)
       .def_property_readonly("differentiable", [](const Batch& b) { return in_graph(b.rows); })
       .def_property_readonly("needs_epilogue", [](const Batch& b) { return b.stats.defined() || in_graph(b.rows) || b.ue8m0; })
       .def("empty_scales", &Batch::empty_scales)
-      .def("blocks", &Batch::blocks)
       .def("capture", &Batch::capture);
 
   py::class_<Steps>(m, "Steps")

@@ -169,7 +169,6 @@ class Batch:
     stats: torch.Tensor | None
     local: int
     ranks: int
-    layer: int
     ue8m0: bool
     column_major: bool
     differentiable: bool
@@ -180,7 +179,6 @@ class Batch:
     again: Callable[..., Batch]
     refused: Callable[..., Batch]
     def empty_scales(self, packed: bool, by_column: bool) -> torch.Tensor: ...
-    def blocks(self) -> tuple[torch.Tensor, Any, torch.Tensor]: ...
     def capture(self) -> tuple[torch.Tensor, Any, torch.Tensor]: ...
 
 class Steps:

@@ -289,9 +289,8 @@ INLINE void sum_piece(const LaneParams& p, const Members& members, u32 t, u32 at
       UNROLL for (u32 n = 0; n < 8; n++) sum[n] = add(sum[n], mul(v[n], share));
     }
   }
-  Packed packed;
-  UNROLL for (u32 n = 0; n < 4; n++) packed.v[n] = to_bf16(sum[2 * n]) | to_bf16(sum[2 * n + 1]) << 16;
-  if (at < row_bytes(p)) *global<Packed>(p.out + (u64)t * row_bytes(p) + at) = packed;
+  UNROLL for (u32 n = 0; n < 8; n++) sum[n] = to_bf16(sum[n]);
+  if (at < row_bytes(p)) store_as<u16>(p.out + (u64)t * row_bytes(p) + at, sum, 8); // the caller's tensor need not be aligned
 }
 
 // sum writes the outputs of a combine.
@@ -306,7 +305,9 @@ INLINE void sum(const LaneParams& p, const Members& members, Crew crew) {
 
 // take_back makes the outputs of a combine those of a lane that is out. It is rare, so one thread does it.
 INLINE void take_back(const LaneParams& p) {
-  NO_UNROLL for (u64 i = 0; i < (u64)p.tokens * row_bytes(p); i += 16) * global<Packed>(p.out + i) = {};
+  NO_UNROLL for (u64 i = 0; i < (u64)p.tokens * row_bytes(p); i += 2) {
+    *global<u16>(p.out + i) = 0;
+  }
   NO_UNROLL for (u32 t = 0; t < p.tokens; t++) report(p, 0, t);
 }
 

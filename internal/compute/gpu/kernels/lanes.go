@@ -127,7 +127,7 @@ const (
 	Exponents // round scales, as four exponents in a word
 )
 
-// Step has the arguments of a phase. Its addresses are of GPU memory, and those of rows are aligned to 16 bytes.
+// Step has the arguments of a phase. Its addresses are of GPU memory, and those of rows, apart from the sums, are aligned to 16 bytes.
 type Step struct {
 	X       uint64 // bf16: the tokens, or the experts' results
 	IDs     uint64 // int64 [Tokens][IDColumns]

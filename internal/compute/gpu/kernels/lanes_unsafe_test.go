@@ -187,10 +187,10 @@ func TestALostRankCountsForWhatItHasSealed(t *testing.T) {
 	require.Equal(t, whole(1), survivor.finish(t, WholeCombine))
 }
 
-func TestSumsMayOverwriteTheResults(t *testing.T) {
+func TestSumsMayOverwriteTheResultsAndNeedNoAlignment(t *testing.T) {
 	t.Setenv("SERRY_TEST_CUDA_RACES", "1")
 	r := newLaneRank(t, 0, Step{Ranks: 1, Tokens: 2, MaxTokens: 2, TopK: 1, LocalExperts: 2, Hidden: 8}, 1)
-	r.ids[0], r.x[0], r.combine.Out = 1, dtype.ToBF16(2), r.combine.X
+	r.ids[0], r.x[0], r.combine.Out = 1, dtype.ToBF16(2), r.combine.X+2
 	grant(1, r)
 	runPhases(t, []*laneRank{r}, WholeDispatch, WholeCombine)
 	sums := gputest.Download(t, gpu.Bytes(r.combine.Out, 32))

@@ -191,9 +191,3 @@ CUresult cuEventQuery(CUevent event) {
   if (m.stream && m.stream->done < m.count && !std::exchange(event->asked, true)) return state.calls.waits++, CUDA_ERROR_NOT_READY;
   return reach(m) ? event->context->sticky : CUDA_ERROR_NOT_READY;
 }
-
-CUresult cuCtxGetCurrent(CUcontext* context) {
-  count_call();
-  *context = current();
-  return CUDA_SUCCESS;
-}
