@@ -19,17 +19,11 @@ LINE_OR_INSTRUCTION = re.compile(r"//## File .*, line (\d+)|/\*[0-9a-f]{4,}\*/\s
 
 def machine_code(tools: Path, ptx: Path, architecture: str) -> str:
     """Return the disassembly, with the line of the PTX and the encoding of each instruction."""
+    ptxas, nvdisasm = tools / "nvidia/cuda_nvcc/bin/ptxas", tools / "nvidia/cu13/bin/nvdisasm"
     with tempfile.NamedTemporaryFile(suffix=".cubin") as cubin:
-        ptxas = [tools / "nvidia/cuda_nvcc/bin/ptxas", "--generate-line-info", "--gpu-name", architecture, "--output-file", cubin.name, ptx]
-        subprocess.run(ptxas, check=True, timeout=600)
-        disassembler = [
-            tools / "nvidia/cu13/bin/nvdisasm",
-            "--print-code",
-            "--print-line-info-ptx",
-            "--print-instruction-encoding",
-            cubin.name,
-        ]
-        return subprocess.run(disassembler, check=True, capture_output=True, text=True, timeout=600).stdout
+        subprocess.run([ptxas, "--generate-line-info", "--gpu-name", architecture, "-o", cubin.name, ptx], check=True, timeout=600)
+        listing = ["--print-code", "--print-line-info-ptx", "--print-instruction-encoding", cubin.name]
+        return subprocess.run([nvdisasm, *listing], check=True, capture_output=True, text=True, timeout=600).stdout
 
 
 def trips_of_group(code: str, lines: set[int]) -> int:

@@ -200,8 +200,10 @@ def rank_main(rank: int, ranks: int, folder: str, args: argparse.Namespace, who:
         importlib.import_module("mooncake.pg")  # registers the backend
         backend = "mooncake"
     dist.init_process_group(backend, f"file://{folder}/store", timedelta(minutes=5), ranks, rank)
-    measure = {"transfer": transfer, "streams": streams}.get(args.what) or functools.partial(ep, name=args.what)
-    rows = measure(device, args.calls)
+    if args.what == "transfer":
+        rows = transfer(device, args.calls)
+    else:
+        rows = streams(device, args.calls) if args.what == "streams" else ep(device, args.calls, args.what)
     for row in rows if rank == 0 else ():
         print(json.dumps({"who": who, "gpu": torch.cuda.get_device_name(device)} | row), flush=True)
     dist.destroy_process_group()

@@ -387,9 +387,9 @@ func TestNoLeaks(t *testing.T) {
 const maxBytes = 64 << 10
 
 var (
-	large = map[string]int64{"examples/moe/weights/model.safetensors": 8 << 20, "internal/compute/gpu/kernels/kernels.ptx": 256 << 10,
-		"internal/compute/gpu/kernels/lanes.ptx": 256 << 10,
-		"THIRD_PARTY_LICENSES":                   256 << 10, "bindings/python/THIRD_PARTY_LICENSES": 256 << 10}
+	large = map[string]int64{"examples/moe/weights/model.safetensors": 8 << 20, "internal/compute/gpu/kernels/reduce.ptx": 256 << 10,
+		"internal/compute/gpu/kernels/lanes.ptx": 256 << 10, "internal/compute/gpu/kernels/rows.ptx": 256 << 10,
+		"THIRD_PARTY_LICENSES": 256 << 10, "bindings/python/THIRD_PARTY_LICENSES": 256 << 10}
 	data = []string{"examples/moe/weights/reference.safetensors"}
 )
 

@@ -1,4 +1,8 @@
-// Conversions, loads and stores of elements, which kernels.cu and lanes.cu share.
+// Conversions, loads and stores of elements, which all kernels share. The kernels give the same bits as package vec, so all floating-point
+// arithmetic uses explicit rounding intrinsics, and conversions are written out in integer arithmetic.
+//
+// The sources are freestanding: scripts/ptx.py compiles each with NVRTC into PTX, which the tests run too.
+// The parameter structs and enumerations mirror those in the Go files of this package.
 #pragma once
 
 #define SERRY_KERNEL(name, Params) extern "C" __global__ void name(const __grid_constant__ Params p)
@@ -146,16 +150,32 @@ template <class W, int N> INLINE void store(u64 address, W (&in)[N], u32 count, 
 // Packed is 16 bytes of elements, as one load gives them.
 typedef Vector<u32, 4> Packed;
 
-// load_packed reads count elements of 2 or 4 bytes. The rest is zero.
-template <class T> INLINE Packed load_packed(u64 address, u32 count) {
-  constexpr int N = 16 / sizeof(T);
-  if (count == N && address % 16 == 0) return *global_const<Packed>(address);
-  Packed x = {};
-  UNROLL for (int i = 0; i < N; i++) {
-    if ((u32)i < count) x.v[i * sizeof(T) / 4] |= (u32)*global_const<T>(address + i * sizeof(T)) << i * sizeof(T) % 4 * 8;
+// shift_in drops the first element of x, and appends another. T has 2 or 4 bytes.
+template <class T> INLINE void shift_in(Packed& x, u32 element) {
+  UNROLL for (int i = 0; i < 4; i++) {
+    const u32 next = i < 3 ? x.v[i + 1] : element;
+    x.v[i] = sizeof(T) == 4 ? next : x.v[i] >> 16 | next << 16;
   }
-  return x;
 }
+
+// load_together reads up to 16 bytes of elements from each of several addresses. The rest is zero. Unless one of them needs narrow
+// loads, no branch separates the loads, so they are all in flight at once.
+template <class T, int K> INLINE void load_together(Packed (&out)[K], const u64 (&address)[K], const u32 (&count)[K]) {
+  u32 narrow = 0;
+  UNROLL for (int j = 0; j < K; j++) narrow |= ((u32)address[j] | count[j] * (u32)sizeof(T)) % 16, out[j] = {};
+  if (narrow) {
+    NO_UNROLL for (u32 i = 0; i < 16 / sizeof(T); i++) {
+      UNROLL for (int j = 0; j < K; j++) shift_in<T>(out[j], i < count[j] ? *global_const<T>(address[j] + i * sizeof(T)) : 0);
+    }
+  } else {
+    UNROLL for (int j = 0; j < K; j++) {
+      if (count[j]) out[j] = *global_const<Packed>(address[j]);
+    }
+  }
+}
+
+// part_of returns how many of the N elements that start at the index at lie before end.
+template <u32 N, class I> INLINE u32 part_of(I at, I end) { return at >= end ? 0 : end - at < N ? (u32)(end - at) : N; }
 
 // unpack decodes all elements of a Packed into f32.
 template <u32 kFormat, int N> INLINE void unpack(u32 (&out)[N], const Packed& x) {

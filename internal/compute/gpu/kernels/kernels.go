@@ -11,8 +11,12 @@ import (
 	"github.com/serry-project/serry/internal/compute/gpu"
 )
 
-//go:embed kernels.ptx
-var ptx string
+var (
+	//go:embed reduce.ptx
+	reducePTX string
+	//go:embed rows.ptx
+	rowsPTX string
+)
 
 const (
 	blockThreads = 256
@@ -63,12 +67,14 @@ func load(d *gpu.Device) (_ *functions, err error) {
 		return all.(*functions), nil
 	}
 	all := new(functions)
-	for name, f := range map[string]*gpu.Function{
-		"serry_reduce32": &all.reduce32, "serry_reduce64": &all.reduce64, "serry_move_rows": &all.moveRows, "serry_copy_rows": &all.copyRows,
-		"serry_weighted_sum": &all.weightedSum, "serry_sum_bf16": &all.sumBF16, "serry_sum_f32": &all.sumF32,
+	for ptx, module := range map[*string]map[string]*gpu.Function{
+		&reducePTX: {"reduce32": &all.reduce32, "reduce64": &all.reduce64, "sum_bf16": &all.sumBF16, "sum_f32": &all.sumF32},
+		&rowsPTX:   {"move_rows": &all.moveRows, "copy_rows": &all.copyRows, "weighted_sum": &all.weightedSum},
 	} {
-		if *f, err = d.Function(&ptx, name); err != nil {
-			return nil, err
+		for name, f := range module {
+			if *f, err = d.Function(ptx, "serry_"+name); err != nil {
+				return nil, err
+			}
 		}
 	}
 	loaded.Store(d, all)

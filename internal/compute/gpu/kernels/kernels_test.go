@@ -400,6 +400,8 @@ func TestGPUWeightedSumHasTheBitsOfTheCPU(t *testing.T) {
 	}
 }
 
+var ptx = reducePTX + rowsPTX
+
 // The assembler fuses only operations without a rounding mode, and flushes subnormal numbers only with .ftz.
 func TestPTXRoundsExplicitly(t *testing.T) {
 	arithmetic := regexp.MustCompile(`(?m)^\s*(\w+)((?:\.\w+)*)\.(f16|bf16|f32|f64)\s`).FindAllStringSubmatch(ptx, -1)

@@ -305,9 +305,7 @@ INLINE void sum(const LaneParams& p, const Members& members, Crew crew) {
 
 // take_back makes the outputs of a combine those of a lane that is out. It is rare, so one thread does it.
 INLINE void take_back(const LaneParams& p) {
-  NO_UNROLL for (u64 i = 0; i < (u64)p.tokens * row_bytes(p); i += 2) {
-    *global<u16>(p.out + i) = 0;
-  }
+  NO_UNROLL for (u64 i = 0; i < (u64)p.tokens * p.hidden; i++) global<u16>(p.out)[i] = 0;
   NO_UNROLL for (u32 t = 0; t < p.tokens; t++) report(p, 0, t);
 }
 

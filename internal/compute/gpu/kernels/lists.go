@@ -8,10 +8,10 @@ import (
 
 var le = binary.LittleEndian
 
-// listBytes is the size of the longest lists that fit in a kernel's parameter. It mirrors kListBytes in kernels.cu.
+// listBytes is the size of the longest lists that fit in a kernel's parameter. It mirrors kListBytes in rows.cu.
 const listBytes = 3328
 
-// listParams tells a kernel where its lists are. It ends the parameter, and its layout must match Lists in kernels.cu.
+// listParams tells a kernel where its lists are. It ends the parameter, and its layout must match Lists in rows.cu.
 type listParams struct {
 	address uint64
 	bytes   [listBytes]byte

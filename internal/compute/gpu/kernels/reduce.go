@@ -14,7 +14,7 @@ import (
 // MaxSources is the largest number of sources in one reduction.
 const MaxSources = 256
 
-// operator selects how a kernel combines two values. It mirrors Operator in kernels.cu.
+// operator selects how a kernel combines two values. It mirrors Operator in reduce.cu.
 type operator uint32
 
 const (
@@ -31,7 +31,7 @@ const (
 	xor
 )
 
-// final selects the last step that a kernel applies to the reduced value, such as the division of Avg. It mirrors Final in kernels.cu.
+// final selects the last step that a kernel applies to the reduced value, such as the division of Avg. It mirrors Final in reduce.cu.
 type final uint32
 
 const (
@@ -42,7 +42,7 @@ const (
 	divByUnsigned
 )
 
-// reduceParams is the parameter of the reduction kernels. Its layout must match ReduceParams in kernels.cu.
+// reduceParams is the parameter of the reduction kernels. Its layout must match ReduceParams in reduce.cu.
 type reduceParams struct {
 	reduceHead
 	sources [MaxSources]uint64
@@ -106,7 +106,7 @@ func (l *Launcher) launchReduce(dst []byte, wide bool) error {
 	return l.launch(f, (n+perBlock-1)/perBlock, bytesOf(p))
 }
 
-// shallowDepth is the stack depth of the specialised sum kernels, which suffices for 16 ranks. It mirrors kShallowDepth in kernels.cu.
+// shallowDepth is the stack depth of the specialised sum kernels, which suffices for 16 ranks. It mirrors kShallowDepth in reduce.cu.
 const shallowDepth = 4
 
 // isPlainSum reports whether a reduction that computes in 32 bits can use the specialised sum kernels.

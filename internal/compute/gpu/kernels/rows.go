@@ -12,7 +12,7 @@ import (
 // MaxColumns is the largest number of tensors that one launch moves.
 const MaxColumns = 10
 
-// These mirror the constants in kernels.cu.
+// These mirror the constants in rows.cu.
 const (
 	maxCopies    = 2
 	warp         = 32
@@ -26,7 +26,7 @@ const rowThreads = 128
 // Side locates the rows of a tensor: row i starts at Address + i*Stride. With an Address of 0 and a Stride of 1, i is the row's address.
 type Side struct{ Address, Stride uint64 }
 
-// Column is one tensor whose rows are moved. Its layout must match Column in kernels.cu.
+// Column is one tensor whose rows are moved. Its layout must match Column in rows.cu.
 type Column struct {
 	Src, Dst Side
 	Bytes    uint64 // the size of a row
@@ -69,7 +69,7 @@ type Numbers struct {
 	Values []int32
 }
 
-// rowsParams describes the rows of a launch, and is the parameter of CopyRows' kernel. Its layout must match RowsParams in kernels.cu.
+// rowsParams describes the rows of a launch, and is the parameter of CopyRows' kernel. Its layout must match RowsParams in rows.cu.
 type rowsParams struct {
 	rows, rowPieces uint32
 	hidden          uint32
@@ -113,7 +113,7 @@ func (c *Column) pieces() uint32 {
 	return uint32(divideUp(int(c.Bytes), load*pieceLoads*warp))
 }
 
-// moveParams is the parameter of the kernel that moves listed rows. Its layout must match MoveParams in kernels.cu.
+// moveParams is the parameter of the kernel that moves listed rows. Its layout must match MoveParams in rows.cu.
 type moveParams struct {
 	rows              rowsParams
 	from, to, ends    uint32
@@ -122,7 +122,7 @@ type moveParams struct {
 	lists             listParams
 }
 
-// sumParams is the parameter of the weighted sum kernel. Its layout must match SumParams in kernels.cu.
+// sumParams is the parameter of the weighted sum kernel. Its layout must match SumParams in rows.cu.
 type sumParams struct {
 	dst, table          uint64
 	rows, weights, ends uint32
