@@ -16,9 +16,11 @@ import subprocess
 import sys
 from pathlib import Path
 
-import trips
-
 ROOT = Path(__file__).resolve().parent.parent
+sys.path.append(str(ROOT))
+
+from scripts import trips  # noqa: E402
+
 KERNELS = ROOT / "internal/compute/gpu/kernels"
 TOOLS = ROOT / "build/cuda"
 

@@ -306,7 +306,23 @@ func (b *Buffer) Reset() (abandoned bool, err error) {
 			}
 		}
 	})
-	return abandoned, b.Drain()
+	return abandoned, errors.Join(b.forgetLost(), b.Drain())
+}
+
+// forgetLost makes each lane drop the ranks that the other has dropped. Otherwise a lane that the program does not
+// use would keep a dead rank's memory mapped.
+func (b *Buffer) forgetLost() error {
+	return b.launch(b.stream.Handle(), func() {
+		b.locked(func() {
+			for s := range b.known {
+				for lane, held := range b.held {
+					if lost := s.droppedByOther(lane); lost != 0 && held != s {
+						b.kernels.Forget(b.lanes[lane], addressOf(&s.Pages[lane]), lost)
+					}
+				}
+			}
+		})
+	})
 }
 
 // Close waits for the GPU and frees the memory, which no graph may use afterwards. The peers keep their mappings.

@@ -17,7 +17,7 @@
 //	   or go out if it is closed                 3. a rank whose seal has s or s+1 takes part,
 //	3. push a flag to each peer                     and one that was closed before s is masked
 //
-// A closed seal never changes, so all survivors read the same last operation, however many graphs are queued. The
+// A closed seal keeps its operation, so all survivors read the same last operation, however many graphs are queued. The
 // mappings keep a dead rank's outbox alive. Flags only spare the peers from polling remote memory: a flag proves a
 // seal, but it may never come, or be overwritten by a predecessor's.
 //
@@ -42,15 +42,17 @@
 //
 // # Going out
 //
-// A gate never masks a peer on a timeout. It goes out if its own seal is closed, if its host says so, if the program
-// has made a mistake, if the other lane is out, or after twice the timeout plus 10 s. Later kernels leave the
-// outbox alone, give zeros, and mask all ranks, until [Buffer.Reset]. That waits for the peers that still need
-// the lane's tokens. If dispatches go on for 10 s without a reset, the host logs why, and makes the next gate trap.
+// A gate never masks a peer on a timeout. It goes out if its own seal is closed, if the program has made a
+// mistake, or if the other lane is out. A long wait also ends if the host says so, or after twice the timeout plus
+// 10 s. Later kernels leave the outbox alone, give zeros, and mask all ranks, until [Buffer.Reset]. That waits for
+// the peers that still need the lane's tokens.
+// If dispatches go on for 10 s without a reset, the host logs why, and makes the next gate trap.
 //
 // # Tests
 //
 //   - The protocol, with joins and changes of mask: spin searches model/lane.pml exhaustively, and finds each of its
-//     mutations. serry sim runs the real membership code under GPUs that are ahead of their hosts.
+//     mutations. The model has one lane and one thread for each rank, and never enters a session twice.
+//     serry sim runs the real membership code under GPUs that are ahead of their hosts.
 //   - Races between the threads of a launch: the simulated driver tracks every byte of a step with an H200's grids.
 //   - The fences: the arguments in internal/compute/gpu/kernels/ORDERING.md, and a check of the PTX. The simulated
 //     driver is no evidence for their scope.

@@ -319,7 +319,7 @@ func (l *Link) gather(ctx context.Context, own []byte) (parts [][]byte, epoch ui
 	return parts, result.Epoch, nil
 }
 
-// Close waits for no rank. To those that go on, this one is lost. A lane that is in its session goes out.
+// Close waits for no rank. To those that go on, this one is lost. A lane that is in its session goes out in its next long wait.
 func (l *Link) Close(ctx context.Context) error {
 	if s := l.current.Load(); s != nil {
 		s.stop(pg.ErrClosed)

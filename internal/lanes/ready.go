@@ -2,7 +2,7 @@ package lanes
 
 import "context"
 
-// everyRank is the mask of a dispatch without Step.Active. In Page.Lost, it makes a gate go out.
+// everyRank is the mask of a dispatch without Step.Active. In Page.Lost, it makes a gate that waits long go out.
 const everyRank = 1<<8 - 1
 
 // Ready returns why a dispatch must not be queued, or nil. An eager dispatch forms its session here, so that all

@@ -14,16 +14,25 @@ import (
 // for as long as a gate would wait for that peer. Then this rank closes the peer's seal, as the others would.
 func (b *Buffer) restart() error {
 	var overdue [Count]uint8
+	var held [Count]*Session
+	b.locked(func() { held = b.held })
 	for began := time.Now(); ; time.Sleep(pollEvery) {
 		answers, err := b.command(kernels.Withdraw, overdue)
 		if err != nil {
 			return err
 		}
 		done := true
-		for lane, answer := range answers {
-			gathering, late, limit := b.livingReaders(lane, kernels.Readers(answer))
+		for lane, s := range held {
+			readers := kernels.Readers(answers[lane])
+			if s == nil || !readers.InSession() {
+				continue
+			}
+			if s.usable() { // this rank could never seal in it again
+				s.Fail(fmt.Sprintf("rank %d has reset its buffer within a step", b.rank))
+			}
+			gathering, late := b.livingReaders(s, lane, readers)
 			done = done && gathering|late == 0
-			if time.Since(began) <= limit {
+			if time.Since(began) <= 2*time.Duration(s.link.timeout.Load())+grace {
 				continue
 			}
 			if gathering != 0 {
@@ -49,14 +58,9 @@ func (b *Buffer) restart() error {
 	return nil
 }
 
-// livingReaders returns those of a lane's readers that are alive, and the deadline of a gate. A late rank does not
-// count if the session is over for it too, since its step then gives zeros whatever it has gathered.
-func (b *Buffer) livingReaders(lane int, r kernels.Readers) (gathering, late uint8, limit time.Duration) {
-	var s *Session
-	b.locked(func() { s = b.held[lane] })
-	if s == nil {
-		return 0, 0, 0
-	}
+// livingReaders returns those of a lane's readers that are alive. A late rank does not count if the session is over
+// for it too, since its step then gives zeros whatever it has gathered.
+func (b *Buffer) livingReaders(s *Session, lane int, r kernels.Readers) (gathering, late uint8) {
 	var living uint8
 	for _, m := range s.members {
 		if b.outboxes.Load().alive(m.outbox) {
@@ -66,5 +70,5 @@ func (b *Buffer) livingReaders(lane int, r kernels.Readers) (gathering, late uin
 	if !s.isOverForAll(lane) {
 		late = r.Late() & living
 	}
-	return r.Gathering() & living, late, 2*time.Duration(s.link.timeout.Load()) + grace
+	return r.Gathering() & living, late
 }

@@ -101,6 +101,16 @@ func (s *Session) hasLost(m member) (lost bool) {
 	return lost
 }
 
+// droppedByOther returns the lost ranks that a lane of a usable session still has, and the other lane has dropped.
+func (s *Session) droppedByOther(lane int) (ranks uint8) {
+	for _, m := range s.members {
+		if s.usable() && s.hasLost(m) {
+			ranks |= uint8(s.Pages[lane].Set.Load()&^s.Pages[1-lane].Set.Load()) & (1 << m.rank)
+		}
+	}
+	return ranks
+}
+
 // isOverForAll reports whether no member can complete another step on a lane without this rank.
 func (s *Session) isOverForAll(lane int) bool {
 	x, end := &s.seats[lane], s.end.Load()

@@ -2,10 +2,8 @@
 
 import re
 import runpy
-import sys
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).parents[1]))
 script = runpy.run_path(str(Path(__file__).parents[1] / "ptx.py"))
 broken, PTX = script["broken_orderings"], (script["KERNELS"] / "lanes.ptx").read_text()
 

@@ -308,6 +308,40 @@ func TestARestartClosesTheSealOfAPeerThatNeverComes(t *testing.T) {
 	require.Equal(t, sets{}, all[0])
 }
 
+func TestADeadRanksMemoryGoesAlsoIfOneLaneIsIdle(t *testing.T) {
+	ws := pair(t)
+	w := ws[0]
+	require.NoError(t, errors.Join(ws[1].world.Leave(t.Context()), ws[1].buffer.Close()))
+	w.phases(t, withoutHooks...)
+	before := gputest.CallCounts().Unmaps
+	_, err := w.buffer.Reset()
+	require.NoError(t, err)
+	require.Equal(t, before+1, gputest.CallCounts().Unmaps)
+
+	require.NoError(t, w.queue(1, w.pass))
+	require.NoError(t, (&tester{participant: w.participant, round: 1}).expect(w, first))
+	w.phases(t, kernels.Dispatch)
+	require.NoError(t, w.buffer.Fail("a mistake"), "it must not look for readers in that memory")
+}
+
+// Each rank is alone in a session of its own, while rank 0's mistake fails their common one.
+func TestASoundSessionOutlastsAReset(t *testing.T) {
+	ws := pair(t)
+	w := ws[1]
+	for _, w := range ws {
+		w.buffer.Route(lanes.NewMeeting(w.buffer))
+		_, err := w.buffer.Reset()
+		require.NoError(t, err)
+	}
+	w.phases(t, withoutHooks...)
+	require.NoError(t, ws[0].buffer.Fail("a mistake"))
+	require.Eventually(t, func() bool { return w.buffer.Err() != nil }, patience, time.Millisecond)
+	_, err := w.buffer.Reset()
+	require.NoError(t, err)
+	require.NoError(t, w.queue(1, w.pass))
+	require.NoError(t, (&tester{participant: w.participant, round: 1}).expect(w, 0b10))
+}
+
 // The hung rank's host waits for the other's in a barrier, which must not look like a deadlock.
 func TestAHungGPUIsEvictedAlone(t *testing.T) {
 	long.Only(t)

@@ -118,6 +118,12 @@ func TestKernels(t *testing.T) {
 	require.NoError(t, launch(t, s, "probe_warp_sum", 3, 64, dst, src))
 	require.Equal(t, numbers(192, func(i uint32) uint32 { return i/32*32*32 + 496 }), gputest.Download(t, dst))
 
+	t.Setenv("SERRY_TEST_CUDA_RACES", "1")
+	require.NoError(t, launch(t, s, "probe_warp_sum", 3, 64, dst, dst))
+	racing := gputest.Fresh(t, 0)
+	words := gputest.Alloc(t, racing, 4*96)
+	require.ErrorIs(t, launch(t, racing.Stream(0), "probe_warp_sum", 2, 32, words[4*32:], words), gpu.ErrSticky)
+
 	_, err := d.Function(&probes, "without_source")
 	require.ErrorContains(t, err, "CUDA_ERROR_NOT_FOUND")
 	_, err = d.Function(new(".target sm_80"), "probe_increment")

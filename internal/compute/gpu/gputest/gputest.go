@@ -7,6 +7,7 @@
 //     producer. The first query of pending work finds it not ready. Once a process has loaded the kernels of package
 //     lanes, a thread runs its work at once instead, and a waiting gate lets the other streams run.
 //   - Kernels are the shipped PTX, translated for the host. Each access is checked, and a fault is a sticky error.
+//     Only three blocks of a launch are resident together.
 //   - Memory exported by descriptor outlives its exporter. A legacy IPC mapping faults once its exporter has died.
 //   - A missing context, or a stream, event or kernel of another context, is an error.
 //   - A call that a stream capture forbids fails, and invalidates the capture.
@@ -19,6 +20,7 @@
 // a NIC's writes need no flush: 100 is the owner, and 200 all GPUs. With MAPPING_WAITS (0), cuMemSetAccess
 // and cuMemUnmap wait for all work. HOST_POINTERS (1) lets kernels access registered host memory,
 // if it was registered as mapped.
+// With RACES (0), a race between the threads of a kernel that shuffles is a fault. TIMER (1; 0 stops it) is the GPU's clock.
 // Package gpu reads a GPU's features once, so a test that changes them uses Fresh or a new process.
 //
 // Tests in C and Python get the library's path from build.sh, and call the functions of driver/controls.cpp.

@@ -17,7 +17,7 @@ const (
 func piecesOf(n, piece uint32) uint32 { return (n + piece - 1) / piece }
 
 // layOut chooses the grid of a phase. The leader and the receivers may wait for a peer, so they get at most half of the
-// multiprocessors, and half of each. Senders never wait, and get as many blocks as can be resident beside them.
+// multiprocessors, with one block for each. Senders never wait, and get as many blocks as can be resident beside them.
 func (p *laneParams) layOut(phase Phase, processors uint32) {
 	row := 2 * p.Hidden
 	own, arriving := p.Tokens*piecesOf(row, warpBytes), p.Tokens+(p.Ranks-1)*p.MaxTokens

@@ -12,7 +12,7 @@ enum Problem : u32 { kFine, kTold, kDropped, kDeadline, kBadID, kOtherID, kOverf
 
 enum Half : u32 { kDispatch, kCombine };
 enum Phase : u32 { kIdle, kDispatching, kDispatched, kCombining };
-enum Command : u32 { kSkip, kPause, kRenew, kWithdraw, kRestart };
+enum Command : u32 { kSkip, kPause, kRenew, kForget, kWithdraw, kRestart };
 
 // Page is the pinned host memory of one lane in one session.
 struct Page {
@@ -27,7 +27,7 @@ struct Mailbox {
 };
 
 // Lane is the state that only its own GPU uses. A graph knows just its address, so members can change.
-// Only the leader of a launch writes it, after the launch's senders have finished.
+// In a step the leader writes it, once the senders have finished. So may the last block of a combine.
 struct alignas(16) Lane {
   u64 page; // 0 while the lane asks for a session
   u64 op; // the last operation that it has sealed

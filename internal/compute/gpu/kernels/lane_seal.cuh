@@ -25,13 +25,13 @@ INLINE u64 shape_of(const LaneParams& p) {
 }
 
 INLINE u64& seal_of(const Lane& lane, u32 r) { return *global<u64>(lane.seal[r]); }
+INLINE u64& seal_of(const Page& page, u32 r) { return outbox_at(LOAD(page, page.outbox[r])).seals[LOAD(page, page.seal[r])]; }
 
 // close_seal freezes the last operation of a rank, which may still run, and returns the seal. Any number of ranks may call it.
-INLINE u64 close_seal(const Lane& lane, u32 r) {
-  u64& seal = seal_of(lane, r);
+INLINE u64 close_seal(u64& seal, u64 tag) {
   NO_UNROLL for (u64 seen = LOAD(seal, seal);;) {
-    if (seen >> kTagShift > lane.tag) return seen; // its owner has left the session long ago
-    const u64 closed = max(seen, stamp(lane.tag, 0)) | kClosed; // it may not have entered the session yet
+    if (seen >> kTagShift > tag) return seen; // its owner has left the session long ago
+    const u64 closed = max(seen, stamp(tag, 0)) | kClosed; // it may not have entered the session yet
     const u64 found = seen == closed ? seen : SWAP_IF(seal, seal, seen, closed);
     if (found == seen) return closed;
     seen = found;
@@ -41,7 +41,7 @@ INLINE u64 close_seal(const Lane& lane, u32 r) {
 // go_out stops the lane until its host restarts it. The outbox stays as it is, because what the lane has sealed still counts.
 INLINE void go_out(const LaneParams& p, Lane& lane, u32 problem) {
   lane.out = problem, lane.set = 0;
-  if (lane.page) close_seal(lane, p.rank);
+  if (lane.page) close_seal(seal_of(lane, p.rank), lane.tag);
   STORE(problem, mailbox_of(p).problem, problem);
 }
 
@@ -68,9 +68,8 @@ INLINE bool adopt(const LaneParams& p, Lane& lane) {
   lane.op = LOAD(page, page.arrived), lane.set = LOAD(page, page.set);
   lane.tag = LOAD(page, page.tag), lane.members = LOAD(page, page.members);
   SLOWLY_EACH_RANK(r) {
-    const u64 outbox = LOAD(page, page.outbox[r]);
-    STORE(outbox, lane.outbox[r], outbox);
-    lane.seal[r] = address(outbox_at(outbox).seals[LOAD(page, page.seal[r])]);
+    STORE(outbox, lane.outbox[r], LOAD(page, page.outbox[r]));
+    lane.seal[r] = address(seal_of(page, r));
   }
   lane.adoption = outbox_at(p.sibling).lane.adoption + 1;
   return true;
@@ -163,6 +162,7 @@ template <Half half> INLINE void send(const LaneParams& p) {
   ADD(reset, box.staged, 0ull - p.senders); // the receivers may have reported a mistake for the next seal already
   STORE(shut, box.gate[1 - half], 0);
   if (out) return;
+  if (half == kDispatch && in_order && other_out) leave(lane); // its seal stays open, because its session may be sound
   lane.phase = half == kDispatch ? kDispatching : kCombining;
   if (problem) go_out(p, lane, problem);
 }
@@ -205,7 +205,7 @@ INLINE u32 compare_shapes(const LaneParams& p, Lane& lane, u32 set) {
 }
 
 // wait_long goes by the seals, because flags may never come, or be overwritten by a rank's predecessor. It takes the
-// ranks out of set whose seals it has closed before this operation. Only here does a step touch the host's memory.
+// ranks out of set whose seals it has closed before this operation. In a short wait, a step touches no memory of the host.
 INLINE u32 wait_long(const LaneParams& p, Lane& lane, u32& set) {
   Page& page = page_of(lane);
   const u64 now = stamp(lane.tag, lane.op), next = stamp(lane.tag, lane.op + 1);
@@ -217,7 +217,7 @@ INLINE u32 wait_long(const LaneParams& p, Lane& lane, u32& set) {
     SLOWLY_EACH_RANK(r) {
       if (!has(awaited, r)) continue;
       const bool closes = has(lost, r) && !over;
-      const u64 seal = closes ? close_seal(lane, r) : LOAD(seal, seal_of(lane, r));
+      const u64 seal = closes ? close_seal(seal_of(lane, r), lane.tag) : LOAD(seal, seal_of(lane, r));
       const bool reached = (seal & kStamp) == now || (seal & kStamp) == next;
       if (reached || closes) awaited &= ~(1u << r);
       else if (!(seal & kSummoned)) SET_BITS(summons, seal_of(lane, r), kSummoned);
@@ -331,16 +331,26 @@ INLINE bool parts_reused(const LaneParams& p) {
   return set && differences;
 }
 
-// readers returns the ranks that may be gathering the tokens of a lane that is out, and above them those that may yet come for them.
-INLINE u32 readers(const LaneParams& p, const Lane& lane) {
+// readers returns the ranks that may be gathering the tokens of a lane that has gone out in a session, and above them those that
+// may yet come for them. The outboxes of the ranks that it has dropped may be unmapped.
+INLINE u32 readers(const Lane& lane) {
   const u64 dispatch = (lane.op - 1) | 1;
+  const u32 set = lane.op ? LOAD(page, page_of(lane).set) : 0;
   u32 found = 0;
   SLOWLY_EACH_RANK(r) {
-    if (!lane.page || !lane.op || !lane.outbox[r]) continue;
+    if (!has(set, r)) continue;
     const u64 seal = max(LOAD(reader, seal_of(lane, r)), stamp(lane.tag, 0)) & ~kSummoned;
     found |= (u32)(seal == stamp(lane.tag, dispatch)) << r | (u32)(seal == stamp(lane.tag, dispatch - 1)) << (kRanks + r);
   }
   return found;
+}
+
+// forget drops lost ranks from a session that the lane is not in, as its next gate there would.
+INLINE void forget(Page& page, u32 lost) {
+  const u64 tag = LOAD(page, page.tag), next = stamp(tag, LOAD(page, page.arrived) + 1);
+  SLOWLY_EACH_RANK(r) {
+    if (has(lost, r) && (close_seal(seal_of(page, r), tag) & kStamp) != next) STORE(set, page.set, LOAD(page, page.set) & ~(1u << r));
+  }
 }
 
 } // namespace serry_kernels

@@ -34,7 +34,7 @@ template <Half half> INLINE void run(const LaneParams& p) {
   }
 }
 
-// Two blocks fit on a multiprocessor, so a waiting one leaves half of it to other streams.
+// Two blocks fit on a multiprocessor. lane_grid.go counts on that.
 SERRY_KERNEL(__launch_bounds__(kThreads, 2) serry_lane_dispatch, LaneParams) { run<kDispatch>(p); }
 SERRY_KERNEL(__launch_bounds__(kThreads, 2) serry_lane_combine, LaneParams) { run<kCombine>(p); }
 
@@ -60,11 +60,13 @@ SERRY_KERNEL(serry_lane_command, LaneParams) {
       lane.stale = 1;
       STORE(answer, mailbox_of(p).answer, lane.out ? kIdle : lane.phase);
       break;
+    case kForget: forget(*global<Page>(p.x), p.ranks); break;
     case kWithdraw:
+      if (!lane.out && lane.phase == kIdle) leave(lane); // its seal stays open, because its session may be sound
       if (!lane.out) go_out(p, lane, kTold);
       box.gate[kDispatch] = box.gate[kCombine] = 0; // so that no flags open one
-      SLOWLY_EACH_RANK(r) if (has(p.ranks, r)) close_seal(lane, r);
-      STORE(answer, mailbox_of(p).answer, readers(p, lane));
+      SLOWLY_EACH_RANK(r) if (has(p.ranks, r)) close_seal(seal_of(lane, r), lane.tag);
+      STORE(answer, mailbox_of(p).answer, lane.page ? 1 << 2 * kRanks | readers(lane) : 0);
       break;
     case kRestart:
       fence();

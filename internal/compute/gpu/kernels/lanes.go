@@ -106,6 +106,7 @@ const (
 	Skip     Command = iota // send nothing to some ranks
 	Pause                   // ask for a session in the next dispatch; the answer is 0 between steps
 	Renew                   // the same, and forget the missing ranks; between steps, leave the session at once
+	forget                  // see Lanes.Forget
 	Withdraw                // go out, and close the seals of some ranks; the answer is Readers
 	Restart                 // after Withdraw, once there are no readers
 )
@@ -118,6 +119,9 @@ func (r Readers) Gathering() uint8 { return uint8(r) }
 
 // Late returns the ranks that have not come to that dispatch.
 func (r Readers) Late() uint8 { return uint8(r >> LaneRanks) }
+
+// InSession reports whether the lane has gone out within its session, where its seal is then closed for good.
+func (r Readers) InSession() bool { return r != 0 }
 
 // The values of Step.FP8.
 const (
@@ -204,6 +208,14 @@ func (l *Lanes) Mask(lane Lane, out uint64, ranks int) {
 func (l *Lanes) Command(lane Lane, c Command, ranks uint8) {
 	lane.command = c
 	l.params = laneParams{Lane: lane, Step: Step{Ranks: uint32(ranks)}}
+	l.launch(l.command, 1, 1)
+}
+
+// Forget adds a kernel that drops lost ranks from the page of a session that the lane is not in. It keeps those that
+// have sealed the lane's next operation there.
+func (l *Lanes) Forget(lane Lane, page uint64, lost uint8) {
+	lane.command = forget
+	l.params = laneParams{Lane: lane, Step: Step{X: page, Ranks: uint32(lost)}}
 	l.launch(l.command, 1, 1)
 }
 

@@ -216,7 +216,7 @@ static bool run_block(Block& block) {
 }
 
 std::shared_ptr<Grid> new_grid(const Kernel& kernel, int gpu, Index blocks, unsigned threads, const void* parameter) {
-  const auto detector = kernel.waits && setting("RACES", 0) ? races::new_detector(blocks.x, threads) : nullptr;
+  const auto detector = kernel.warps && blocks.y == 1 && setting("RACES", 0) ? races::new_detector(blocks.x, threads) : nullptr;
   return std::make_shared<Grid>(kernel, gpu, blocks, threads, parameter, detector);
 }
 
