@@ -3,9 +3,11 @@ package store_test
 import (
 	"bytes"
 	"errors"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -135,8 +137,10 @@ func TestMasterThatLostItsState(t *testing.T) {
 	p := newPool(t, master.Config{})
 	cfg := store.Config{Memory: mib, DiskDir: t.TempDir(), DiskBytes: 16 * mib}
 	owner := p.client(cfg)
-	put(t, owner, "k", 10, hard)
+	put(t, owner, "k", 10, plain)
 	p.await("it is on the disk", offloaded(1))
+	put(t, owner, "former pin", 10, hard)
+	require.NoError(t, owner.Remove(ctx, "former pin", force))
 	dir := p.cfg.Dir
 	p.cfg.Dir = t.TempDir()
 	p.restart()
@@ -156,6 +160,72 @@ func TestMasterThatLostItsState(t *testing.T) {
 	_, err = store.Open(ctx, copied)
 	require.ErrorContains(t, err, "is in the pool already")
 	holds(t, owner, "k", value("k", 10))
+}
+
+// logLines passes on the lines of a log, and drops those for which it has no room.
+type logLines chan string
+
+func (l logLines) Write(line []byte) (int, error) {
+	select {
+	case l <- string(line):
+	default:
+	}
+	return len(line), nil
+}
+
+func (l logLines) await(t *testing.T, text string) {
+	t.Helper()
+	eventually(t, "the log says: "+text, func() bool { return len(l) > 0 && strings.Contains(<-l, text) })
+}
+
+func TestHardPinsOutlastAMasterWithoutItsState(t *testing.T) {
+	t.Parallel()
+	p := newPool(t, master.Config{})
+	log := make(logLines, 100)
+	owner, err := store.Open(ctx, store.Config{Master: p.cfg.Listen, Memory: mib, Log: slog.New(slog.NewTextHandler(log, nil))})
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = owner.Close() })
+	put(t, owner, "pin", 10, hard)
+	_, err = owner.Mount(ctx, make([]byte, 4*mib))
+	require.NoError(t, err)
+	put(t, owner, "in the other segment", 2*mib, plain)
+
+	dir := p.cfg.Dir
+	p.cfg.Dir = t.TempDir()
+	p.restart()
+	for range owner.Segments() {
+		log.await(t, "restart this owner to give them up")
+	}
+	require.Empty(t, p.master.Status().Segments)
+	lacks(t, p.client(store.Config{}), "pin")
+
+	p.cfg.Dir = dir
+	p.restart()
+	p.await("the memory is back", settled(2))
+	holds(t, owner, "pin", value("pin", 10))
+	holds(t, owner, "in the other segment", value("in the other segment", 2*mib))
+}
+
+func TestOwnerSavesItsPinsBesideAMasterWithoutItsState(t *testing.T) {
+	t.Parallel()
+	p := newPool(t, master.Config{OffloadOnEvict: true})
+	cfg := store.Config{Memory: mib, DiskDir: t.TempDir(), DiskBytes: 16 * mib}
+	owner := p.client(cfg)
+	for i := range 12 {
+		put(t, owner, name(i), 100*kib, plain)
+	}
+	p.await("the disk holds something", offloaded(1))
+	put(t, owner, "pin", 10, hard)
+
+	dir := p.cfg.Dir
+	p.cfg.Dir = t.TempDir()
+	p.restart()
+	p.await("the disk is shown as refused", failing(cfg.DiskDir))
+	require.NoError(t, owner.Close())
+
+	p.cfg.Dir = dir
+	p.restart()
+	holds(t, p.client(cfg), "pin", value("pin", 10))
 }
 
 func TestCorruptDisk(t *testing.T) {

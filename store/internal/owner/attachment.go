@@ -296,10 +296,15 @@ func (a *attachment) report(s *Segment, pool protocol.ID) {
 }
 
 // startAnew handles a Reject. The master has no record of the removals that the segment has missed, so the segment is emptied and mounted
-// under a new ID. A disk with objects of another pool is refused instead.
+// under a new ID. A master of another pool may merely have started without its state. It gets no disk that holds objects, and no
+// memory while that holds a hard pin.
 func (a *attachment) startAnew(s *Segment, pool protocol.ID) {
 	o := a.owner
 	switch {
+	case s.volume == nil && pool != s.pool && a.tier.holdsPins(s.pool):
+		a.refuse(s, fmt.Errorf("the memory of %s holds hard pins of the pool %s, but the master runs the pool %s; start the master with "+
+			"its former state directory or etcd, or restart this owner to give them up and start empty", o.cfg.Name, s.pool, pool))
+		return
 	case s.empty():
 	case pool == s.pool:
 		o.cfg.Log.Warn("emptying a segment that the store's master had given up", "name", o.cfg.Name, "disk", s.dir)

@@ -18,6 +18,16 @@ func (s *Segment) notePin() {
 	s.tier.owner.pinsAdded.Add(1)
 }
 
+// holdsPins reports whether the memory has a hard-pinned piece of a pool. t.mu is held.
+func (t *tier) holdsPins(pool protocol.ID) (found bool) {
+	for _, s := range t.segments {
+		if !found && s.pool == pool && s.MayHoldPins() {
+			s.pieces.visit(func(p protocol.Piece) { found = found || p.Pin == info.HardPin })
+		}
+	}
+	return found
+}
+
 // UnsavedPins returns the number of hard-pinned objects that have a stripe in memory and on none
 // of the owner's disks. After Close it returns how many there were when the memory was withdrawn.
 func (o *Owner) UnsavedPins() int {
