@@ -72,8 +72,9 @@
 //   - To drop an extra, the master stops handing it out, and reuses its memory when the leases that name it have
 //     ended.
 //   - An extra takes the place of a lost replica, and is an ordinary one from then on. A lost extra is not restored.
-//   - A master that restarts counts each object's replicas again. Those beyond the number that was asked for are
-//     extras.
+//   - An object that wants several replicas gets extras only on hosts that have none.
+//   - A master that restarts counts each object's replicas again. It takes those on the most hosts for the wanted
+//     ones. The rest are extras.
 package catalog
 
 import (

@@ -1,6 +1,7 @@
 package catalog
 
 import (
+	"iter"
 	"time"
 
 	"github.com/serry-project/serry/store/internal/place"
@@ -13,6 +14,8 @@ import (
 //     the high watermark keeps free.
 //   - A put or a copy that lacks room takes theirs first.
 //   - If an object loses a wanted replica, an extra takes its place. A lost extra is not restored.
+//   - If an object wants several replicas, each extra is alone on its host. So whichever replica it replaces, after
+//     a crash, in a drain or under a new master, the wanted ones span no fewer hosts than before.
 
 const (
 	// barTime is how long a segment gets no extras after a put or a copy has lacked room there, or after the
@@ -71,6 +74,64 @@ func (c *Catalog) replaceLost(o *object) {
 		}
 		if r.extra && r.state == live && c.ordinary(first, r.index) < int(o.wanted) {
 			c.makeOrdinary(rid)
+		}
+	}
+}
+
+// inMemoryOf yields the live and filling replicas of a stripe in memory, also those in draining segments.
+func (c *Catalog) inMemoryOf(o *object, stripe uint32) iter.Seq2[ref, *replica] {
+	return func(yield func(ref, *replica) bool) {
+		for rid := o.replicas; rid != 0 && c.replicas.At(rid).index <= stripe; rid = c.replicas.At(rid).next {
+			r := c.replicas.At(rid)
+			s := c.segmentOf(r)
+			held := r.index == stripe && (r.state == live || r.state == filling) && !s.Disk && s.state != leaving
+			if held && !yield(rid, r) {
+				return
+			}
+		}
+	}
+}
+
+// sharesHost reports whether the host of a replica has another live one of its stripe in memory.
+func (c *Catalog) sharesHost(o *object, r *replica) bool {
+	for _, other := range c.inMemoryOf(o, r.index) {
+		if other != r && other.state == live && c.segmentOf(other).owner.host == c.segmentOf(r).owner.host {
+			return true
+		}
+	}
+	return false
+}
+
+// dropSharingExtras drops the extras of a stripe that must be alone on their hosts, and are not. Call it when
+// replicas were added without regard to the extras, and after replaceLost.
+func (c *Catalog) dropSharingExtras(o *object, stripe uint32) {
+	if o.wanted < 2 {
+		return
+	}
+	for rid, r := range c.inMemoryOf(o, stripe) {
+		if r.extra && c.sharesHost(o, r) {
+			c.drop(rid)
+		}
+	}
+}
+
+// spreadReported chooses which of the replicas that owners have reported of a stripe are the wanted ones: those
+// on the most hosts. The order of the reports says nothing about that.
+func (c *Catalog) spreadReported(o *object, stripe uint32) {
+	if o.wanted < 2 {
+		return
+	}
+	c.dropSharingExtras(o, stripe)
+	for extra, x := range c.inMemoryOf(o, stripe) {
+		if !x.extra || x.state != live {
+			continue
+		}
+		for rid, r := range c.inMemoryOf(o, stripe) {
+			if !r.extra && r.state == live && c.sharesHost(o, r) {
+				c.makeOrdinary(extra)
+				c.drop(rid)
+				break
+			}
 		}
 	}
 }

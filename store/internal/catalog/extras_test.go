@@ -38,6 +38,7 @@ func (s *simulation) auditExtras() {
 			}
 			if r.state == live {
 				require.GreaterOrEqual(s.t, c.ordinary(o.replicas, r.index), int(o.wanted))
+				require.False(s.t, o.wanted > 1 && at.state != leaving && c.sharesHost(o, r), "an extra is not alone on its host")
 				count++
 			}
 		}
@@ -127,6 +128,47 @@ func (b *hotBed) fill() {
 	b.options.Preferred = nil
 }
 
+// addHost starts an owner on a host of its own.
+func (b *hotBed) addHost() {
+	b.join(hotRoom, 0)
+	b.owners[len(b.owners)-1].host = uint64(len(b.owners))
+	b.restart()
+}
+
+// wantedHosts returns on how many hosts each key has its wanted replicas.
+func (b *hotBed) wantedHosts(keys []Key) (counts []int) {
+	for _, k := range keys {
+		_, o := b.c.findByName("t", k.Bytes)
+		hosts := map[uint64]bool{}
+		for _, r := range b.c.replicasOf(o) {
+			if r.state == live && !r.extra {
+				hosts[b.c.segmentOf(r).owner.host] = true
+			}
+		}
+		counts = append(counts, len(hosts))
+	}
+	return counts
+}
+
+func (b *hotBed) drain(name string) {
+	d, err := b.c.NewDrain([]string{name}, DrainOptions{})
+	require.NoError(b.t, err)
+	for n, done := 0, false; !done; n++ {
+		require.Less(b.t, n, 100)
+		done, err = d.Step()
+		require.NoError(b.t, err)
+		b.settle()
+	}
+}
+
+func (b *hotBed) replicate(k Key, to string) {
+	for done := false; !done; b.settle() {
+		var err error
+		done, err = b.c.Replicate("t", k.Bytes, []string{to}, nil)
+		require.NoError(b.t, err)
+	}
+}
+
 func TestHotPromptSpreadsTogether(t *testing.T) {
 	b := newHotBed(t, Policy{}, protocol.PutOptions{})
 	b.c.SetQuota("t", 4*blockBytes)
@@ -157,6 +199,7 @@ func TestExtrasGoToTheLeastBusyOwner(t *testing.T) {
 // A copy from one source would get a share of one crowded link, while each reader gets a share of all.
 func TestExtrasAreCopiedFromAllReplicas(t *testing.T) {
 	b := newHotBed(t, Policy{}, protocol.PutOptions{Replicas: 2})
+	b.addHost()
 	b.paused = true
 	b.read(b.hot, 2*hotReaders+getsPerCopy)
 	blocks := map[uint32]int{} // by their first source
@@ -183,13 +226,64 @@ func TestExtrasSurviveLossesAndRestarts(t *testing.T) {
 	}
 }
 
+func TestExtrasKeepReplicasOnSeveralHosts(t *testing.T) {
+	events := map[string]func(b *hotBed, owner int){
+		"drain": func(b *hotBed, owner int) { b.drain(b.owners[owner].name) },
+		"crash": (*hotBed).kill,
+		"restart": func(b *hotBed, owner int) {
+			b.owners[1], b.owners[owner] = b.owners[owner], b.owners[1] // the order of their reports
+			b.restart()
+		},
+		"crash with the master": func(b *hotBed, owner int) {
+			b.owners = slices.Delete(b.owners, owner, owner+1)
+			b.restart()
+		},
+	}
+	for name, event := range events {
+		t.Run(name, func(t *testing.T) {
+			for owner := range hotOwners {
+				for _, thirdHost := range []bool{false, true} {
+					b := newHotBed(t, Policy{}, protocol.PutOptions{Replicas: 2, Pin: info.HardPin})
+					if thirdHost {
+						b.addHost()
+					}
+					b.read(b.hot, 60)
+					b.endReads(60)
+					require.True(t, !thirdHost || b.c.counts.extras > 0)
+					event(b, owner)
+					require.Equal(t, []int{2, 2, 2, 2}, b.wantedHosts(b.hot), "owner %d, third host: %v", owner, thirdHost)
+					b.audit()
+				}
+			}
+		})
+	}
+}
+
+// An owner that was away, or a master of 0.6.0, can leave more replicas than are wanted, with two on one host.
+func TestNewMasterKeepsTheReplicasOnMostHosts(t *testing.T) {
+	for first := range hotOwners {
+		b := newHotBed(t, Policy{}, protocol.PutOptions{Replicas: 2, Pin: info.HardPin})
+		maps.Copy(b.owners[2].segments[0].pieces, b.owners[0].segments[0].pieces) // C is on A's host
+		b.owners[1], b.owners[2] = b.owners[2], b.owners[1]
+		b.owners = append(b.owners[first:], b.owners[:first]...)
+		b.restart()
+		require.Equal(t, []int{2, 2, 2, 2}, b.wantedHosts(b.hot))
+		require.Len(t, b.holders(b.hot), 2)
+		b.audit()
+	}
+}
+
+func TestRequestedCopyDropsTheExtrasThatShareAHost(t *testing.T) {
+	b := newHotBed(t, Policy{}, protocol.PutOptions{Pin: info.HardPin})
+	b.read(b.hot, 40)
+	b.replicate(b.hot[0], "B:1")
+	require.Equal(t, []string{"A:1", "B:1"}, b.holders(b.hot[:1]))
+	b.audit()
+}
+
 func TestRequestedCopyIsNoExtra(t *testing.T) {
 	b := newHotBed(t, Policy{}, protocol.PutOptions{})
-	for done := false; !done; b.settle() {
-		var err error
-		done, err = b.c.Replicate("t", b.hot[0].Bytes, []string{"B:1"}, nil)
-		require.NoError(t, err)
-	}
+	b.replicate(b.hot[0], "B:1")
 	b.restart()
 	require.Len(t, b.holders(b.hot[:1]), 2)
 	require.Zero(t, b.c.counts.extras)

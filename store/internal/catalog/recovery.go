@@ -144,6 +144,7 @@ func (c *Catalog) adopt(s *segment, p *protocol.Piece) error {
 	t.unsorted = t.unsorted || !s.Disk
 	c.setState(rid, live)
 	c.classify(id, o)
+	c.spreadReported(o, p.Index)
 	if p.Replaces || s.Disk && p.AlwaysSaved() {
 		o.flags |= mayHaveOlder
 	}

@@ -47,6 +47,10 @@ func (c *Catalog) Replicate(tenant string, key []byte, add, drop []string) (done
 		}
 	}
 	o.wanted = uint8(min(max(c.coverage(o, live).memory, 1), protocol.MaxReplicas))
+	c.replaceLost(o)
+	for stripe := range o.shape().Stripes() {
+		c.dropSharingExtras(o, uint32(stripe))
+	}
 	c.update(id)
 	return true, nil
 }

@@ -69,6 +69,7 @@ type simSegment struct {
 
 type simOwner struct {
 	name     string
+	host     uint64 // if 0, the owners take turns on the hosts 0 and 1
 	segments []*simSegment
 	owner    *Owner // nil while it is not connected
 	down, up *wire
@@ -284,7 +285,7 @@ func (s *simulation) command(o *simOwner) {
 
 func (s *simulation) connect(o *simOwner) {
 	o.down, o.up = &wire{}, &wire{}
-	o.owner = s.c.Owners.Attach(o.down, []byte(o.name), uint64(o.name[0]%2), o.name, protocol.MinorDrains)
+	o.owner = s.c.Owners.Attach(o.down, []byte(o.name), cmp.Or(o.host, uint64(o.name[0]%2)), o.name, protocol.MinorDrains)
 	for _, x := range o.segments {
 		s.mount(o, x)
 	}

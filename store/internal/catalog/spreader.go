@@ -2,6 +2,7 @@ package catalog
 
 import (
 	"math"
+	"slices"
 	"time"
 
 	"github.com/serry-project/serry/store/internal/place"
@@ -30,6 +31,7 @@ type spreader struct {
 
 	nextDecay, nextShed time.Duration
 	reads               []uint64 // scratch space, parallel to placer.views
+	hosts               []uint64 // scratch space for the hosts that must get no extra
 }
 
 // noteGet records a get of an object in memory, with the locations that its reader has been given.
@@ -143,10 +145,15 @@ func (x *spreader) withinBudget(bytes uint64) bool {
 // choose returns the segment for an extra, or nil. The extras of a prompt follow each other.
 func (x *spreader) choose(o *object, n *census, bytes uint64) *segment {
 	c, p := x.c, &x.c.placer
-	x.reads = x.reads[:0]
+	x.reads, x.hosts = x.reads[:0], x.hosts[:0]
+	if o.wanted > 1 {
+		for _, r := range c.inMemoryOf(o, n.stripe) {
+			x.hosts = append(x.hosts, c.segmentOf(r).owner.host)
+		}
+	}
 	for i, s := range p.segments {
 		x.reads = append(x.reads, s.owner.reads)
-		if c.now < s.extras.barredUntil || c.copier.stalled(s) {
+		if c.now < s.extras.barredUntil || c.copier.stalled(s) || slices.Contains(x.hosts, s.owner.host) {
 			x.reads[i] = place.Barred
 		}
 	}
