@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import operator
+import re
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -101,9 +102,13 @@ def with_tp(axes: Sequence[Axis], tp: Axis) -> list[Axis]:
     return [tp if a.kind == "tp" else a for a in axes]
 
 
+def tp_key(key: str, rank: int) -> str:
+    return f"{key}_tp_{rank}"
+
+
 def shard_key(key: str, axes: Sequence[Axis]) -> str:
     if len(axes) == 1 and axes[0].kind == "tp":
-        return f"{key}_tp_{axes[0].rank}"
+        return tp_key(key, axes[0].rank)
     for a in sorted(axes, key=lambda a: KINDS.index(a.kind)):
         details = (("sd", a.dim), ("eid", a.expert), ("sid", a.stage))
         key += f"__{a.kind}_{a.rank}of{a.size}" + "".join(f"_{name}{n}" for name, n in details if n is not None)
@@ -116,6 +121,16 @@ def writer_key(key: str, tp: Axis) -> str:
 
 def manifest_key(key: str, writer: bool) -> str:
     return f"{key}__{'writer' if writer else 'parallelism'}_manifest"
+
+
+def axes_key(key: str) -> str:
+    return f"{key}__parallelism_axes"
+
+
+def axes_record(axes: Sequence[Axis]) -> bytes:
+    """Returns what the shards' keys have after the tensor's key, with "*" for each rank and id. Mooncake has no such record, and
+    without it an upsert could not find the shards along axes other than tp."""
+    return re.sub(r"\d+(?=of)|(?<=id)-?\d+", "*", shard_key("", axes)).encode()
 
 
 def span(shape: Shape, tp: Axis) -> tuple[int, int, int]:

@@ -104,10 +104,11 @@ def split_parallel(key: str, tensor: Tensor, parallelism: Any, writer: Any, all_
     if parallelism is None:
         return [piece(key, tensor)]
     axes = layout.check_axes(parallelism)
+    record = [Piece(layout.axes_key(key), layout.axes_record(axes))] if any(a.kind != "tp" for a in axes) else []
     if (tp := layout.tp_of(axes)) is None or all_ranks:
-        return split(key, tensor, axes)
+        return split(key, tensor, axes) + record
     if len(axes) > 1:
-        return [_part(layout.shard_key(key, axes), tensor, axes, tp), _manifest(key, header, tp, False)]
+        return [_part(layout.shard_key(key, axes), tensor, axes, tp), _manifest(key, header, tp, False), *record]
     dim, _, length = layout.span(header.shape, tp._replace(rank=0, size=1))
     full = header._replace(shape=layout.resized(header.shape, dim, length * tp.size))
     return [piece(layout.shard_key(key, axes), tensor, axes, full.shape), _manifest(key, full, tp, False)]

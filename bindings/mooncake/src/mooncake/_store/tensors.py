@@ -9,6 +9,7 @@ from typing import Any
 from . import codes, layout, replicate, shards
 from .client import address_of_bytes
 from .codes import INVALID_PARAMS
+from .forms import Form, Superseded
 from .memory import new_handle
 from .objects import Config, ObjectCalls, Row
 from .shards import Piece, Stored, Tensor
@@ -27,11 +28,16 @@ def _by_tp(size: int, dim: int) -> Split:
 
 
 def _tp_key(key: str, rank: int, size: int) -> str:
-    return key if size <= 1 else f"{key}_tp_{rank}"
+    return key if size <= 1 else layout.tp_key(key, rank)
 
 
 def _or_each(values: Sequence[Any] | None, keys: Names) -> Sequence[Any]:
     return [None] * len(keys) if values is None else values
+
+
+def _first_error(results: Row) -> int:
+    """A key that is missing, or too long to exist, is no error."""
+    return next((code for code in results if code < 0 and code not in (codes.OBJECT_NOT_FOUND, INVALID_PARAMS)), 0)
 
 
 def _parsed(key: str, value: Any, size: int | None = None) -> Stored | None:
@@ -55,23 +61,53 @@ class TensorCalls(ObjectCalls):
         if not codes.same_lengths(keys=keys, values=values, sizes=_or_each(sizes, keys), requests=splits, groups=_or_each(groups, keys)):
             return [INVALID_PARAMS] * len(keys)
         results = [0] * len(keys)
-        pieces: list[Piece] = []
-        owners: list[int] = []
+        pieces: dict[int, list[Piece]] = {}
         for i, (key, value) in enumerate(zip(keys, values, strict=True)):
             try:
-                own = splits[i](key, value if sizes is None else shards.parse(shards.memory_at(value, sizes[i])).tensor)
+                pieces[i] = splits[i](key, value if sizes is None else shards.parse(shards.memory_at(value, sizes[i])).tensor)
             except ValueError as err:
                 results[i] = codes.failed(f"cannot store {key!r}: {err}")
-            else:
-                pieces += own
-                owners += [i] * len(own)
+        stale = self._find_superseded({i: Form(keys[i], own) for i, own in pieces.items()}, results) if replace else {}
+        # The old form goes only once the new elements are stored. Its records go last, so that a repeated upsert still finds it.
+        first = {i: [p for p in own if p.tensor is not None or i not in stale] for i, own in pieces.items()}
+        self._put_pieces(first, results, config, replace)
+        for i, old in stale.items():
+            results[i] = results[i] or self._remove_superseded(old)
+        if stale:
+            self._put_pieces({i: [p for p in pieces[i] if p.tensor is None] for i in stale}, results, config, replace)
+        return results
+
+    def _put_pieces(self, by_index: dict[int, list[Piece]], results: list[int], config: Config, replace: bool) -> None:
+        """Stores the pieces of the keys that have no error in results yet, and enters each key's first error there."""
+        owners = [i for i, own in by_index.items() if not results[i] for _ in own]
+        pieces = [p for i, own in by_index.items() if not results[i] for p in own]
         addresses = [[address_of_bytes(p.head), 0 if p.tensor is None else p.tensor.data_ptr()] for p in pieces]
         lengths = [[len(p.head), 0 if p.tensor is None else p.tensor.nbytes] for p in pieces]
         shards.await_streams([p.tensor for p in pieces])
         outcomes = self._put_buffers([p.key for p in pieces], addresses, lengths, replicate.for_keys(config, owners), replace)
         for i, code in zip(owners, outcomes, strict=True):
             results[i] = results[i] or code
-        return results
+
+    def _find_superseded(self, forms: dict[int, Form], results: list[int]) -> dict[int, Superseded]:
+        """Returns what the keys hold in other forms than the given ones. It enters the error of a failed lookup in results."""
+        signs = {i: form.signs() for i, form in forms.items()}
+        names = list(dict.fromkeys(name for own in signs.values() for name in own))
+        probes = dict(zip(names, self.batch_probe_key(names), strict=True))
+        found = {name for name, code in probes.items() if code == 1}
+        wanted = list(found.intersection(name for form in forms.values() for name in form.records))
+        records = dict(zip(wanted, self.get_batch(wanted), strict=True)) if wanted else {}
+        stale = {}
+        for i, form in forms.items():
+            results[i] = _first_error([probes[name] for name in signs[i]])
+            if not results[i] and not found.isdisjoint(signs[i]):
+                old = form.superseded(found, records, lambda names: 1 in self.batch_probe_key(names))
+                if old.keys or old.pattern:
+                    stale[i] = old
+        return stale
+
+    def _remove_superseded(self, old: Superseded) -> int:
+        code = self.remove_by_regex(old.pattern, force=True) if old.pattern else 0
+        return code if code < 0 else _first_error(self.batch_remove(old.keys, force=True))
 
     def _put_parallel(
         self, keys: Names, values: Any, sizes: Row | None, parallelisms: Any, writers: Any, config: Config, replace: bool
