@@ -20,6 +20,7 @@ var (
 	errSkipped = errors.New("it skipped this combine and went on to a later step: " +
 		"all ranks must combine their handles in the same order")
 	errStale     = errors.New("handle is stale: its step is over, and a later dispatch is waiting for its combine")
+	errSpent     = errors.New("handle belongs to a step that has failed: dispatch again")
 	errDestroyed = refuse(C.SERRY_ERR_CLOSED, "the buffer was destroyed")
 )
 
@@ -39,8 +40,9 @@ type orderedStep struct {
 	serial uint64
 	err    error // lasting
 
-	combined bool
-	orphaned bool // another step has failed because of this rank, and the others may have gone further meanwhile
+	combined       bool
+	orphaned       bool // another step has failed because of this rank, and the others may have gone further meanwhile
+	dispatchFailed bool // and the program has not tried to combine the step since
 }
 
 // givenUp is the error of a step that this rank's program has failed.
@@ -164,6 +166,7 @@ func (s *orderedStep) arrive() error {
 		s.orphanAll()
 	}
 	if err != nil {
+		s.dispatchFailed = true
 		return s.failed(err)
 	}
 	s.shared.phase = C.SERRY_STEP_RECEIVED
@@ -183,11 +186,24 @@ func blamed(err error) (rank int, ok bool) {
 
 // beforeCombine waits for the half that has been started. If the step has had its combine, it ends all that wait for one,
 // since a rank that combines one of those instead would wait for this rank, and this rank for it.
+//
+// A further combine of a failed step still takes one step of the order, because the other ranks may have passed something else.
+// The first combine after a failed dispatch takes none: it belongs to the step that has failed.
 func (s *orderedStep) beforeCombine() error {
 	if s.err != nil && s.uncombined() != nil {
+		s.dispatchFailed = false
 		return s.refuseAny(errStale)
 	}
-	if err := s.complete(); err != nil || !s.combined {
+	err := s.complete()
+	isFirst := s.dispatchFailed
+	s.dispatchFailed = false
+	if failsStep(err) && !isFirst {
+		refusal := s.refuseAny(errSpent)
+		if !failsStep(refusal) {
+			return refusal
+		}
+	}
+	if err != nil || !s.combined {
 		return err
 	}
 	return s.skipUntil(nil, errStale)
@@ -205,7 +221,9 @@ func (s *orderedStep) reopen(id C.serry_ep) error {
 	if err := l.begin(s, ep.Batch{Routing: s.sent.routing}); err != nil {
 		return err
 	}
-	return s.complete()
+	err := s.complete()
+	s.dispatchFailed = false // this call is its combine
+	return err
 }
 
 // refuseCombine takes the place of a combine of this step, which may have had one before.
