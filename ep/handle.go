@@ -3,6 +3,7 @@ package ep
 import (
 	"context"
 	"errors"
+	"time"
 
 	"github.com/serry-project/serry/ep/route"
 	"github.com/serry-project/serry/pg"
@@ -160,6 +161,16 @@ func (h Handle) Result(ctx context.Context, out *Output) (Report, error) {
 	res := &s.comb.result
 	return Report{Epoch: res.Epoch, Seq: res.Seq, Active: res.Active, Tokens: s.out.tokens, Rows: s.in.count,
 		Tainted: s.out.reportMissing(out), Marked: s.form.marked}, nil
+}
+
+// AwaitReaders waits until no peer reads this rank's results in place, for at most limit, and reports whether that is so. The caller
+// may then write to the received rows and to the memory of YTensor again. It must come between a successful Result and Release.
+func (h Handle) AwaitReaders(limit time.Duration) bool {
+	s := h.peek()
+	if s == nil || s.state != stateDecided {
+		return false
+	}
+	return s.in.results == nil || s.in.results.awaitReaders(limit)
 }
 
 // Fail makes the step fail on all ranks with *ErrPoisoned. It waits for the outcome and returns it. That is *ErrPoisoned, which wraps

@@ -285,7 +285,7 @@ func (in *inbound) output() ([]byte, error) {
 
 // keep records y as the results. It copies y unless that is the step's own memory, which the caller has promised not to change.
 func (in *inbound) keep(y []byte) error {
-	if in.form.copied && in.y.startsAt(y) {
+	if in.form.copied && in.y.data != nil { // the caller may write to that memory too, so it cannot take the copy
 		callers := in.y
 		defer callers.put()
 		in.y = rowMemory{}

@@ -3,6 +3,7 @@ package ep
 import (
 	"errors"
 	"sync/atomic"
+	"time"
 
 	"github.com/serry-project/serry/collectives"
 	"github.com/serry-project/serry/device/host"
@@ -106,6 +107,30 @@ func (m *rowMemory) alloc(from *collectives.Blocks, use blocks.Use, n int) error
 		return err
 	}
 	return m.commit(0, n)
+}
+
+// readersSpin is how long awaitReaders polls without sleeping.
+const readersSpin = 30 * time.Microsecond
+
+// neverWoken is the futex word of short sleeps.
+var neverWoken atomic.Uint32
+
+// awaitReaders implements Handle.AwaitReaders. The readers are adding up their own sums, so they finish at about the same time as this
+// rank. They wake nobody when they do, so this polls. Yielding would lose the core for a whole time slice on a busy host, and
+// time.Sleep can take a millisecond.
+func (m *rowMemory) awaitReaders(limit time.Duration) bool {
+	if m.block == nil {
+		return true
+	}
+	for start := time.Now(); !m.pool.Unread(m.block); {
+		switch waited := time.Since(start); {
+		case waited > limit:
+			return false
+		case waited > readersSpin:
+			_, _ = host.FutexWait(&neverWoken, 0, waited/8)
+		}
+	}
+	return true
 }
 
 func (m *rowMemory) put() {

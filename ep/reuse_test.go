@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"testing"
+	"time"
 
 	"github.com/serry-project/serry/pg"
 )
@@ -50,6 +51,34 @@ func TestResultsOutlastASlowReader(t *testing.T) {
 		}
 		_, err = finish(ctx, buf, second, b, nil)
 		return err
+	})
+}
+
+// Rank 0 has its sums while rank 1 has yet to read the results.
+func TestAwaitReaders(t *testing.T) {
+	cfg, asked := small(t, 2, 1, Fail), make(chan struct{})
+	cfg.Hidden = 4096 // smaller rows travel in the parts
+	withBuffer(t, 2, pg.Config{}, cfg, func(ctx context.Context, w *pg.World, buf *Buffer) error {
+		if w.Rank() == 1 {
+			holdUp(ctx, buf, asked)
+		}
+		h, err := buf.DispatchBatch(ctx, batchOf(buf, randomBatch(1, uint64(w.Rank()), 0, &cfg, 32)))
+		if err != nil {
+			return err
+		}
+		defer h.Release()
+		_, err = buf.Combine(ctx, h, h.X(), &Output{Y: make([]float32, h.Tokens()*cfg.Hidden)})
+		if w.Rank() == 0 {
+			if h.AwaitReaders(5 * time.Millisecond) {
+				t.Error("AwaitReaders returned true before rank 1 had read the results")
+			}
+			close(asked)
+		}
+		if !h.AwaitReaders(time.Minute) {
+			t.Error("AwaitReaders returned false although both ranks have their sums")
+		}
+		_, barrierErr := w.Barrier(ctx)
+		return errors.Join(err, barrierErr)
 	})
 }
 

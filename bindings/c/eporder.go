@@ -9,12 +9,16 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/serry-project/serry/ep"
 )
 
 // depth is how many steps may be in flight. A further dispatch ends the oldest.
 const depth = 4
+
+// readersWait limits the wait for the readers of a combine. It is short, so that a rank which has stopped does not make this one late.
+const readersWait = 50 * time.Millisecond
 
 var (
 	errSkipped = errors.New("it skipped this combine and went on to a later step: " +
@@ -150,6 +154,10 @@ func (s *orderedStep) complete() error {
 	case s.shared.phase == C.SERRY_STEP_COMBINING:
 		if err := s.result(&s.shared.output, &s.shared.result); err != nil {
 			return s.failed(err)
+		}
+		if s.shared.await_readers != 0 {
+			finished := s.h.AwaitReaders(readersWait)
+			s.shared.has_readers = flag(!finished)
 		}
 		s.shared.has_result = 1
 		s.end()

@@ -21,11 +21,13 @@ typedef struct serry_step {
   int32_t *counts; /* [local experts] on the host, or NULL */
   void *scales; /* on the host, or NULL: gets the FP8 scales of the rows that arrive in blocks, in another layout */
   uint32_t column_major, ue8m0; /* that layout */
+  uint32_t await_readers; /* a combine ends with a short wait for the ranks that read its results in place */
 
   /* The library sets these. */
   serry_ep_output output; /* a copy of that of the combine */
   serry_ep_step id; /* free it with serry_step_forget */
   uint32_t phase, arrived, has_result, has_lost_rows;
+  uint32_t has_readers; /* that wait was too short: the results must still not be written */
   serry_ep_rows rows; /* without what describes each row. On the host, x and scales of blocks are set before they arrive */
   serry_ep_memory memory; /* the program takes it over: it keeps rows.x, or the memory of SERRY_STEPS_RESULTS */
   serry_result result;

@@ -5,6 +5,7 @@
 
 #include <ATen/ATen.h>
 
+#include <cstring>
 #include <deque>
 #include <memory>
 #include <mutex>
@@ -19,6 +20,19 @@ inline at::Tensor view(const void* address, at::ScalarType type, at::IntArrayRef
   storage->set_allocator(c10::GetAllocator(at::kCPU));
   storage->set_resizable(true);
   return t;
+}
+
+// move_to_private_memory gives a tensor and its views a copy of their memory, which a slow rank is still reading. With counts, the tensor
+// is [blocks, rows, width], and its padding is not copied. The old memory stays allocated, in case the program has kept its address.
+inline void move_to_private_memory(const at::Tensor& t, const at::Tensor& counts) {
+  const auto copy = at::empty_like(t);
+  const int64_t blocks = counts.defined() ? t.size(0) : 1, block_bytes = t.nbytes() / blocks;
+  for (int64_t i = 0; i < blocks; i++)
+    std::memcpy(static_cast<char*>(copy.data_ptr()) + i * block_bytes, static_cast<char*>(t.data_ptr()) + i * block_bytes,
+                counts.defined() ? counts.data_ptr<int32_t>()[i] * t.size(2) * t.itemsize() : block_bytes);
+  const auto old = std::make_shared<c10::DataPtr>();
+  *old = t.storage().set_data_ptr(c10::InefficientStdFunctionContext::makeDataPtr(
+      copy.data_ptr(), [copy, old](void*) {}, at::kCPU));
 }
 
 // take_over returns the owner of the library's memory behind a handle, which may be 0.

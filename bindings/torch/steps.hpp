@@ -43,8 +43,8 @@ template <class F> auto in_span(const char* name, py::handle place, F f) {
 // Steps is the native part of a Channel, which owns it, and which makes its layers and its exceptions.
 class Steps {
  public:
-  Steps(py::handle channel, c10::intrusive_ptr<Backend> backend, serry_ep root, uintptr_t error, bool lends)
-      : channel(channel), backend(std::move(backend)), lends(lends), root_(root), error_(reinterpret_cast<serry_error*>(error)) {}
+  Steps(py::handle channel, c10::intrusive_ptr<Backend> backend, serry_ep root, uintptr_t error)
+      : channel(channel), backend(std::move(backend)), root_(root), error_(reinterpret_cast<serry_error*>(error)) {}
 
   // layer returns the serry_ep for a shape and its number of local experts. It throws ValueError if there can be none.
   std::pair<serry_ep, int64_t> layer(serry_ep_config shape) const {
@@ -109,7 +109,6 @@ class Steps {
 
   const py::handle channel;
   const c10::intrusive_ptr<Backend> backend;
-  const bool lends; // other ranks read a combine of a step's own memory in place. Otherwise only one with zero_copy
   std::shared_ptr<SumMemory> sums = std::make_shared<SumMemory>();
 
  private:
@@ -253,8 +252,10 @@ class Step {
     if (!sums.defined()) sums = steps_.sums->empty({tokens, y.size(-1)}, y.options());
 
     serry_ep_combine_options options = {.size = sizeof options, .dtype = row_type(y.scalar_type()), .mark = s->differentiated};
-    const bool is_own = y.data_ptr() == s->rows.x || y.data_ptr() == address(s->results);
-    options.hidden = y.size(-1), options.copy = is_own && !steps_.lends && !a.zero_copy, options.unsummed = a.unsummed;
+    // The program may write to x after this call. So without zero_copy, other ranks read it in place only if the call waits for them.
+    const bool lends = a.wait && !a.zero_copy && can_lend(y);
+    s->await_readers = lends;
+    options.hidden = y.size(-1), options.copy = !lends && !a.zero_copy, options.unsummed = a.unsummed;
     options.skip = a.skip ? address<uint8_t>(*a.skip) : nullptr,
     options.sums = may_write_early && !s->device.is_cpu() ? address(sums) : nullptr;
     for (size_t i = 0; i < a.biases.size(); i++) options.bias[i] = address(a.biases[i]);
@@ -272,10 +273,17 @@ class Step {
     if (!half.started) return {};
     if (s->phase == SERRY_STEP_COMBINING) s->sums = sums;
     if (a.wait && !c.wait) wait(true);
+    if (lends && s->has_readers) move_to_private_memory(y, in_blocks ? s->host_counts : at::Tensor());
     return sums;
   }
 
  private:
+  // can_lend reports whether y is all of the step's own memory, and can be moved out of it. A numpy array pins a tensor's storage.
+  bool can_lend(const at::Tensor& y) const {
+    const void* own = s->results.defined() ? s->results.data_ptr() : s->rows.x;
+    return y.is_cpu() && y.numel() && y.data_ptr() == own && y.nbytes() == y.storage().nbytes() && y.storage().resizable();
+  }
+
   // layer_for_repeat returns the layer on which the library dispatches a step again, if that has had its combine or was skipped.
   serry_ep layer_for_repeat() {
     if (s->phase == SERRY_STEP_SENT || s->phase == SERRY_STEP_RECEIVED || !s->arrived) return 0;

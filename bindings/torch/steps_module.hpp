@@ -130,7 +130,7 @@ template <class Mask> void bind_steps(py::module_& m, Mask mask) {
       .def("capture", &Batch::capture);
 
   py::class_<Steps>(m, "Steps")
-      .def(py::init<handle, c10::intrusive_ptr<Backend>, serry_ep, uintptr_t, bool>())
+      .def(py::init<handle, c10::intrusive_ptr<Backend>, serry_ep, uintptr_t>())
       .def("dispatch", dispatch)
       .def("layer",
            [](const Steps& steps, uint32_t layout, uint32_t experts, uint32_t top_k) {

@@ -103,6 +103,13 @@ func (p *Pool) Put(b *Block) {
 	p.poisonUnread()
 }
 
+// Unread reports whether no peer reads a block any more. The block need not be idle.
+func (p *Pool) Unread(b *Block) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.unread(b)
+}
+
 // poisonUnread poisons the idle blocks whose loans have ended, in the build with fault points.
 func (p *Pool) poisonUnread() {
 	if !faultpoint.Enabled {

@@ -45,7 +45,7 @@ class Handle(PaddedHandle):
 class Steps(serry.ep.Buffer):
     """The buffer of a session. That of all ranks links the lanes of its pool, which then find their ranks by the mask."""
 
-    _lends, _routes_by_mask = False, True
+    _routes_by_mask = True
 
     def __init__(self, backend: Any, policy: Policy, lanes: Lanes | None) -> None:
         self._borrowed = lanes

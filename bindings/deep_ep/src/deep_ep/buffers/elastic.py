@@ -24,12 +24,6 @@ def get_logical_domain_size(group: Any, allow_hybrid_mode: bool = True) -> tuple
     return get_physical_domain_size(group)
 
 
-class _Steps(serry.ep.Buffer):
-    """The buffer inside an ElasticBuffer."""
-
-    _lends = False
-
-
 @public("deep_ep.ElasticBuffer")
 class ElasticBuffer(Elastic):
     """Dispatch and combine with one row for each token and rank, or for each token and expert.
@@ -57,7 +51,7 @@ class ElasticBuffer(Elastic):
         num_gpu_timeout_secs: int = 100,
         explicitly_destroy: bool = False,
     ) -> None:
-        self._buffer = _Steps(group, num_bytes or 0, explicitly_destroy=explicitly_destroy)
+        self._buffer = serry.ep.Buffer(group, num_bytes or 0, explicitly_destroy=explicitly_destroy)
         self._buffer.set_timeout(num_gpu_timeout_secs if num_gpu_timeout_secs > 0 else None)
         super().__init__(group, self._buffer.rank, self._buffer.group_size, num_bytes, num_max_tokens_per_rank, hidden, use_fp8_dispatch)
         self.num_allocated_qps = num_allocated_qps

@@ -60,7 +60,7 @@ def _native(handle: Any) -> Any:
 class Buffer(serry.ep.Buffer):
     """Dispatch and combine over a process group. With enable_shrink, a lost rank is masked, and raises nothing."""
 
-    _column_major_scales, _lends = True, False
+    _column_major_scales = True
     num_sms = 20
 
     def __init__(self, group: Any, *args: Any, use_fabric: bool | None = None, comm: Any = None, **kwargs: Any) -> None:

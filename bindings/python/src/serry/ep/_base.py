@@ -37,9 +37,6 @@ class BufferBase(KernelSettings, LaneSetup):
     _quiet = False
     """Experts without a live replica are left out of the log and the metrics, because the program reports them itself."""
 
-    _lends = True
-    """See Channel.lends. Replacements of other libraries turn it off, because their callers may reuse the input of a combine."""
-
     def __init__(
         self,
         group: Any = None,
@@ -64,7 +61,7 @@ class BufferBase(KernelSettings, LaneSetup):
         if backend.handle in _out_of_step:
             raise RuntimeError("serry.ep: this replacement could not take over an earlier buffer of the group: restart the process")
         gpu_bytes = sum(min(max(int(n or 0), 0), 1 << 62) for n in (num_nvl_bytes, num_rdma_bytes))
-        self._channel = Channel(backend, own_world, self._lends, _world.stopping(group), gpu_bytes)
+        self._channel = Channel(backend, own_world, _world.stopping(group), gpu_bytes)
         if own_world:
             named = group or torch.distributed.group.WORLD
             self._channel.group = self._channel.group._replace(name=named.group_name, description=named.group_desc)
@@ -120,7 +117,7 @@ class BufferBase(KernelSettings, LaneSetup):
     def _reopen(self, rejoin: Callable[[Any], Any]) -> None:
         """Takes the buffer over from this rank's evicted self. rejoin returns a new backend for the old one."""
         old, settings = self._channel, self._channel.settings
-        channel = Channel(rejoin(old.backend), old.own_world, old.lends, old.stops, old.gpu_bytes)
+        channel = Channel(rejoin(old.backend), old.own_world, old.stops, old.gpu_bytes)
         lanes = None if old.link is None else self._lanes
         old.drop()
         self._channel, channel.group = channel, old.group

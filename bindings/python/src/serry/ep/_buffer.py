@@ -229,7 +229,7 @@ class Buffer(BufferBase):
 
         Args:
             x: one row for each received row, of any width and type that all ranks share. If it is the received tensor itself, it is
-                not copied, and must not be written afterwards.
+                not copied.
             topk_weights: [rows, n], to be summed in the same way. With do_expand also [rows], which gives [tokens, top_k].
             bias: one or two tensors like the result, with which the sums start.
 
@@ -356,7 +356,7 @@ class Buffer(BufferBase):
         return b""
 
     def get_next_low_latency_combine_buffer(self, handle: Handle) -> torch.Tensor:
-        """Returns memory for the experts' results, which low_latency_combine does not copy. It must not be written after that."""
+        """Returns memory for the experts' results, which a combine with zero_copy does not copy. It must not be written after that."""
         if isinstance(handle, _replay.Dispatch | LaneHandle):
             return handle.results()
         return step_of(self._channel, handle, padded=True).results()
@@ -378,7 +378,7 @@ class Buffer(BufferBase):
 
         Args:
             x: the results, one for each received row, of any width and type that all ranks share. If it is the received tensor
-                itself, it is not copied, and must not be written afterwards.
+                itself, it is not copied, unless return_recv_hook is set.
             topk_idx: for each token, any of the experts that it was dispatched to, or -1. The results of the others are not read.
             use_logfmt: has no effect: the rows are not compressed.
             zero_copy: take the results from :meth:`get_next_low_latency_combine_buffer`.

@@ -49,10 +49,8 @@ class Channel:
     """For steps in kernels among the same ranks."""
     _base = 0
 
-    def __init__(self, backend: Any, own_world: bool, lends: bool, stops: Callable[[], bool], gpu_bytes: int = 0) -> None:
+    def __init__(self, backend: Any, own_world: bool, stops: Callable[[], bool], gpu_bytes: int = 0) -> None:
         self.backend, self.library, self.own_world = backend, _abi.load(), own_world
-        self.lends = lends
-        """A combine of a step's own memory lets other ranks read that in place. Otherwise only one with zero_copy does."""
         self.stops = stops
         """Tells whether the process group stops after a loss."""
         self.gpu_bytes = self._unreserved = gpu_bytes
@@ -71,7 +69,7 @@ class Channel:
         self.timeout = 0
         least = _abi.Config(dtype=_abi.DTYPES[torch.float32], experts=1, top_k=1, hidden=1, replicas=1)
         self._base = self.make(self.library.serry_ep_new, backend.handle, least)
-        self.steps: Steps = _native.load().Steps(self, backend, self._base, ctypes.addressof(self._error), lends)
+        self.steps: Steps = _native.load().Steps(self, backend, self._base, ctypes.addressof(self._error))
         self.call(self.library.serry_ep_set_allocator, self._base, _native.load().allocator())
 
     def prepare(self, device: torch.device) -> None:
