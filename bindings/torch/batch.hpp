@@ -59,7 +59,8 @@ struct Batch {
     b.route(checks::ids(ids, b.rows.size(0), b.device));
     if (!weights.is_none()) checks::tensor("topk_weights", weights, checks::RowTypes, {b.tokens, b.ids.size(1)}, b.device);
     if (owners.is_none()) return b;
-    const auto ranks = THPVariable_Check(owners.ptr()) ? owners.attr("tolist")() : py::reinterpret_borrow<py::object>(owners);
+    auto ranks = py::reinterpret_borrow<py::object>(owners);
+    if (THPVariable_Check(owners.ptr())) ranks = py::cast(checks::plain_copy("owners", owners)).attr("tolist")();
     if (!PySequence_Check(ranks.ptr()) || !py::len(ranks))
       checks::refuse("owners must be a list with a rank or -1 for each expert, but is ", checks::text(py::repr(ranks)));
     for (const auto rank : ranks) b.owners.push_back(checks::number("each rank in owners", rank, -1));

@@ -180,7 +180,7 @@ class Step {
     serry_ep_destination into = {.size = sizeof into, .blocks = static_cast<uint32_t>(b.local), .column_major = b.column_major && !b.ue8m0};
     if (in_blocks && on_gpu) {
       blocks = b.replayed ? *b.replayed : b.blocks(), batch.into = &into;
-      c.located = checks::is_backed(b.rows) && checks::is_backed(b.ids); // otherwise the library finds out what is wrong
+      c.located = checks::is_aligned(b.rows) && checks::is_aligned(b.ids); // otherwise the library finds out what is wrong
       into.x = address(blocks[0]), into.scales = address<float>(blocks[1]), into.counts = address<int32_t>(blocks[2]);
     } else if (in_blocks && b.shape.fp8 && (b.column_major || b.ue8m0)) {
       blocks[1] = b.empty_scales(b.ue8m0, b.column_major);
@@ -226,17 +226,19 @@ class Step {
     const int64_t tokens = s->tokens, top_k = s->shape.top_k;
     const bool in_blocks = s->row_shape.size() == 2;
     at::Tensor y, ids, weights, sums;
-    const auto is_backed = [](const at::Tensor* t) { return !t->defined() || checks::is_backed(*t); };
+    const auto is_aligned = [](const at::Tensor* t) { return !t->defined() || checks::is_aligned(*t); };
     try {
       y = checks::results(a.name, a.x, s->row_shape, s->device);
       if (a.zero_copy) checks::tensor("with zero_copy, x", a.x, checks::RowTypes[s->shape.dtype - SERRY_F32], block_shape(), s->device);
       if (!a.out.is_none()) sums = checks::target("out", a.out, y.scalar_type(), {tokens, y.size(-1)}, s->device);
       if (in_blocks && !a.skip) ids = checks::ids(a.ids, tokens, s->device);
       if (in_blocks || !a.weights.is_none()) weights = checks::weights(a.weights, {tokens, ids.defined() ? ids.size(1) : top_k}, s->device);
-      if (in_blocks && !s->device.is_cpu() && !std::ranges::all_of(std::array{&y, &sums, &ids, &weights}, is_backed))
-        checks::refuse("x, topk_idx, topk_weights or out is not aligned to its elements, or exceeds its storage: was that freed?");
+      if (in_blocks && !s->device.is_cpu() && !std::ranges::all_of(std::array{&y, &sums, &ids, &weights}, is_aligned))
+        checks::refuse("x, topk_idx, topk_weights or out is not aligned to its elements");
       s->differentiated = in_graph(y) || in_graph(weights) || (a.linked && c10::GradMode::is_enabled());
       if (a.unsummed && s->differentiated) checks::refuse("without topk_weights, run has no gradient: pass them, or use torch.no_grad()");
+      if (sums.defined() && s->differentiated)
+        checks::refuse("out has no gradient, but an input of this step has requires_grad: leave it out, and use the result");
       if (a.zero_copy && s->differentiated)
         checks::refuse("zero_copy has no gradient, but an input of this step has requires_grad: pass zero_copy=False");
       if (a.zero_copy && (!s->results.defined() || s->phase != SERRY_STEP_RECEIVED))

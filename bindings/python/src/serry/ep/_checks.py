@@ -23,6 +23,11 @@ def tensor(name: str, value: Any, dtypes: Collection[torch.dtype], *shape: int |
     return load().tensor(name, value, tuple(dtypes), shape, on, False)
 
 
+def plain(name: str, value: torch.Tensor) -> torch.Tensor:
+    """Returns a tensor of any type and shape as a contiguous one whose values are in its memory."""
+    return tensor(name, value, (value.dtype,), *["size"] * value.dim())
+
+
 def target(name: str, value: Any, dtypes: Collection[torch.dtype], *shape: int | str, on: torch.device | None = None) -> torch.Tensor:
     """Checks a tensor that is written in place."""
     return load().tensor(name, value, tuple(dtypes), shape, on, True)
@@ -104,7 +109,7 @@ def not_capturing(x: Any) -> None:
 def placement(value: Any, ranks: int) -> torch.Tensor:
     """Returns a private copy of a map from slots to experts."""
     try:
-        slots = torch.as_tensor(value, device="cpu")
+        slots = plain("it", torch.as_tensor(value, device="cpu"))
     except (TypeError, ValueError, RuntimeError) as error:
         raise ValueError(f"placement must be a tensor or lists of equal length (-1 is an empty slot): {error}") from None
     fits = slots.dim() == 1 and slots.numel() % ranks == 0 or slots.dim() == 2 and len(slots) == ranks
@@ -112,7 +117,7 @@ def placement(value: Any, ranks: int) -> torch.Tensor:
         raise ValueError(f"placement must be integers [{ranks}, slots] or [{ranks} * slots], but is {slots.dtype} {list(slots.shape)}")
     for bound in slots.min(), slots.max():
         number("each expert in placement", int(bound), -1, MAX_EXPERTS - 1)
-    return slots.to(torch.int32, copy=True).flatten().contiguous()
+    return slots.to(torch.int32, copy=True).flatten()
 
 
 class Addresses:

@@ -11,7 +11,7 @@ import torch
 from .._native import load
 from .._tracing import public
 from ..errors import Code, Failure, RankLost, ranks_of
-from . import _abi, _tables
+from . import _abi, _checks, _tables
 from ._channel import Channel
 from ._errors import Reason, Rerun, StepFailed, c_text
 from ._outcome import Reports
@@ -107,7 +107,12 @@ class Handle(Reports):
 
     def _send(self, x: torch.Tensor, extra: torch.Tensor | None = None) -> tuple[torch.Tensor, Any]:
         """Dispatches [tokens, n] and float32 [tokens, top_k] with this routing, without a combine. Padding is not initialised."""
-        step, received, _, extras, _ = self._restart(load().Batch.again(self._first, None, x.contiguous(), None, None, extra, True, False))
+        try:
+            x = _checks.plain("the gradient", x)
+            extra = None if extra is None else _checks.plain("topk_weights", extra)
+        except ValueError as error:
+            self._first.channel.refuse(error)
+        step, received, _, extras, _ = self._restart(load().Batch.again(self._first, None, x, None, None, extra, True, False))
         step.channel.steps.skip_all()
         return received, extras
 

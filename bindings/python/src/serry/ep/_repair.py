@@ -372,6 +372,8 @@ def _checked(weights: Any) -> list[list[torch.Tensor]]:
             if not t.dim() or 0 in t.shape[1:] or not t.is_contiguous():
                 found = f"the shape {list(t.shape)} and the strides {t.stride()}"
                 raise ValueError(f"weights[{i}][{j}] must be contiguous and [slots, ...], but has {found}")
+            if _checks.plain(f"weights[{i}][{j}]", t) is not t:
+                raise ValueError(f"weights[{i}][{j}] must be a plain tensor, but is a {type(t).__name__} that wraps another")
             if len(t) != len(layers[0][0]):
                 raise ValueError(f"weights[{i}][{j}] has {len(t)} slots, but weights[0][0] has {len(layers[0][0])}")
     if len(gpus := {str(t.device) for layer in layers for t in layer if t.is_cuda}) > 1:
