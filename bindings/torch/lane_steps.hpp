@@ -77,6 +77,7 @@ class LaneSteps {
 
   // dispatch returns the step, the received rows, their scales if any, and their counts. Only an announcement names its lane.
   std::pair<State, std::array<at::Tensor, 3>> dispatch(const Batch& b, Watch watch, bool with_hook, std::optional<int> announce_on) {
+    const std::lock_guard entered(turn_);
     const GPUWatch failure{device};
     const auto s = std::make_shared<LaneStepState>();
     const auto mask = tensor_or_none(watch.first);
@@ -98,6 +99,7 @@ class LaneSteps {
   // combine returns the sums. s is null if the handle is not that of a step in kernels.
   at::Tensor combine(const State& s, py::handle x, py::handle topk_idx, py::handle topk_weights, py::handle out, bool zero_copy,
                      Watch watch, bool with_hook) {
+    const std::lock_guard entered(turn_);
     const GPUWatch failure{device};
     if (!s || lanes_[s->lane].step != s || s->next > SERRY_LANES_COMBINE)
       checks::refuse("handle must come from a low-latency dispatch of this buffer, and can have only one combine");
@@ -129,6 +131,7 @@ class LaneSteps {
   // finish is the hook that queues a phase. It may be called more than once.
   void finish(const State& s, int phase) {
     if (s->next != phase) return;
+    const std::lock_guard entered(turn_);
     const GPUWatch failure{device};
     if (lanes_[s->lane].step != s) throw std::runtime_error("serry.ep: this step was abandoned when the buffer was reset after an error");
     const auto stream = current_stream(device);
@@ -249,6 +252,7 @@ class LaneSteps {
   const py::object explain_;
   std::array<Lane, Count> lanes_;
   int64_t started_ = 0;
+  Turn turn_;
 };
 
 } // namespace serry

@@ -7,6 +7,7 @@
 #include "batch.hpp"
 #include "profiling.hpp"
 #include "rows.hpp"
+#include "turn.hpp"
 
 namespace serry {
 
@@ -78,6 +79,8 @@ class Steps {
   }
 
   void call_on_all(uint32_t verb, const char* why = nullptr) {
+    std::unique_lock entered(turn, std::defer_lock);
+    if (verb != SERRY_STEPS_FINISH_COMBINES) entered.lock(); // any thread may destroy the buffer
     serry_steps_call c = {.verb = verb, .layer = root_, .why = why};
     if (root_) call(c);
   }
@@ -110,6 +113,7 @@ class Steps {
   const py::handle channel;
   const c10::intrusive_ptr<Backend> backend;
   std::shared_ptr<SumMemory> sums = std::make_shared<SumMemory>();
+  Turn turn;
 
  private:
   // sweep lets go of what the library no longer uses, and calls the functions that have waited for rows.
@@ -142,6 +146,7 @@ class Step {
   const std::shared_ptr<StepState> s;
 
   serry_steps_call call(uint32_t verb, const char* why = nullptr) {
+    const std::lock_guard entered(steps_.turn);
     serry_steps_call c = {.verb = verb, .step = s.get(), .why = why};
     steps_.call(c, s.get());
     return c;
@@ -156,6 +161,7 @@ class Step {
 
   // dispatch returns the rows, their scales, their extra tensor and their counts. Only blocks can be sent without a wait.
   std::array<at::Tensor, 4> dispatch(const Batch& b, uint32_t experts, bool wait, std::string_view renumber, const Step* earlier) {
+    const std::lock_guard entered(steps_.turn);
     serry_ep_batch batch = {.size = sizeof batch, .tokens = static_cast<uint32_t>(b.tokens), .layer = b.layer};
     serry_steps_call c = {.verb = SERRY_STEPS_DISPATCH, .layer = steps_.root(), .step = s.get()};
     c.earlier = earlier ? earlier->s->id : 0, c.batch = &batch;
@@ -204,6 +210,7 @@ class Step {
 
   // results returns memory for the experts' results. On the host, a combine with zero_copy does not copy it.
   at::Tensor results() {
+    const std::lock_guard entered(steps_.turn);
     serry_steps_call c = {.verb = SERRY_STEPS_RESULTS, .layer = layer_for_repeat(), .step = s.get()};
     steps_.hold(s), steps_.call(c, s.get());
     const auto owner = take_over(s->memory);
@@ -223,6 +230,7 @@ class Step {
 
   // combine returns the sums. If the ids are not those of the dispatch, it sends nothing and returns no tensor.
   at::Tensor combine(const Combine& a) {
+    const std::lock_guard entered(steps_.turn);
     const int64_t tokens = s->tokens, top_k = s->shape.top_k;
     const bool in_blocks = s->row_shape.size() == 2;
     at::Tensor y, ids, weights, sums;

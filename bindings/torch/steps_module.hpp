@@ -131,6 +131,8 @@ template <class Mask> void bind_steps(py::module_& m, Mask mask) {
 
   py::class_<Steps>(m, "Steps")
       .def(py::init<handle, c10::intrusive_ptr<Backend>, serry_ep, uintptr_t>())
+      .def("__enter__", [](Steps& steps) { steps.turn.lock(); })
+      .def("__exit__", [](Steps& steps, handle, handle, handle) { steps.turn.unlock(); })
       .def("dispatch", dispatch)
       .def("layer",
            [](const Steps& steps, uint32_t layout, uint32_t experts, uint32_t top_k) {

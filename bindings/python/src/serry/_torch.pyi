@@ -182,6 +182,9 @@ class Batch:
     def capture(self) -> tuple[torch.Tensor, Any, torch.Tensor]: ...
 
 class Steps:
+    def __enter__(self) -> None:
+        """Refuses the calls of other threads until __exit__."""
+    def __exit__(self, *exception: object) -> None: ...
     def dispatch(self, batch: Batch, experts: int, wait: bool, renumbering: bytes, earlier: Step | None) -> tuple[Step, Any, Any, Any, Any]:
         """Returns the step, the rows, their scales and their extra tensor or None, and their counts."""
     def layer(self, layout: int, experts: int, top_k: int) -> int: ...

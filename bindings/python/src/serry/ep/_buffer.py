@@ -449,7 +449,8 @@ class Buffer(BufferBase):
             self._refuse(error)
         while True:
             try:
-                return self._run_once(batch, count, topk_weights, experts, self.group_size if by_source else 0)
+                with self._channel.steps:
+                    return self._run_once(batch, count, topk_weights, experts, self.group_size if by_source else 0)
             except Rerun:
                 continue
 
