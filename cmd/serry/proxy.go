@@ -38,8 +38,8 @@ GET /decisions/ID explains the routing of a request by its X-Request-Id. Unless 
 the token in SERRY_ADMIN_TOKEN.
 
 With --api-key-file the proxy checks clients' keys, and sends the instances its own. Otherwise it passes a client's key
-on. Give it the instances' key with --engine-key-file and --private-engine-key: without the second flag, it lets clients
-without a key in. Keys and certificates are read again when their files change.
+on, and uses that of --engine-key-file only for its own calls.
+Keys and certificates are read again when their files change.
 Spans are exported with OpenTelemetry if OTEL_EXPORTER_OTLP_ENDPOINT is set.`
 
 // errorTime is how long a stopping proxy waits for its clients to take their errors.
@@ -113,7 +113,7 @@ func runProxy(cmd *cobra.Command, o *proxyFlags) error {
 	fmt.Fprintln(cmd.OutOrStdout(), url)
 	if cfg.LendsKey() {
 		cfg.Log.Warn("clients without a key get in with the instances' key (OPENAI_API_KEY or --engine-key-file); " +
-			"add --private-engine-key to use it only for the proxy's own calls, or check clients with --api-key-file")
+			"remove --private-engine-key=false, or check clients with --api-key-file")
 	}
 	if cfg.ClientKeys != nil && cfg.AdminOpen && cfg.AdminToken == "" {
 		cfg.Log.Warn("the admin routes need no key: any program on this host can drain instances, as can the clients of a reverse proxy " +

@@ -104,7 +104,8 @@ func TestProxyWarnsOfOpenDoors(t *testing.T) {
 	key := filepath.Join(t.TempDir(), "key")
 	require.NoError(t, os.WriteFile(key, []byte("secret\n"), 0o600))
 	for flags, want := range map[string]string{
-		"--retries 2":                    "add --private-engine-key",
+		"--retries 2":                    "",
+		"--private-engine-key=false":     "without a key get in",
 		"--private-engine-key":           "",
 		"--api-key-file " + key:          "",
 		"--pass-route /a,/metrics":       "--pass-route has no effect",
@@ -116,8 +117,39 @@ func TestProxyWarnsOfOpenDoors(t *testing.T) {
 		require.Zero(t, exitCodeOf(t, cmd, out), out)
 		// An instance can be ready before the last warning, so read the output after the exit.
 		require.Contains(t, out.String(), want)
-		require.Equal(t, want != "", strings.Contains(out.String(), "without a key get in"), flags)
+		require.Equal(t, strings.HasSuffix(flags, "=false"), strings.Contains(out.String(), "without a key get in"), flags)
 	}
+}
+
+func TestProxyLendsTheEnginesKeyToNobody(t *testing.T) {
+	t.Parallel()
+	mock := &mockengine.Engine{Role: policy.Plain}
+	engine := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path != "/health" && r.Header.Get("Authorization") != "Bearer secret" {
+			w.WriteHeader(http.StatusUnauthorized)
+			return
+		}
+		mock.ServeHTTP(w, r)
+	}))
+	defer engine.Close()
+	key := filepath.Join(t.TempDir(), "key")
+	require.NoError(t, os.WriteFile(key, []byte("secret\n"), 0o600))
+	cmd, out := process(t, args("proxy --port 0 --instance", engine.URL, "--engine-key-file", key))
+	out.await(t, "instance is ready", 1)
+	url := regexp.MustCompile(`(?m)^http://\S+`).FindString(out.String())
+	for authorization, want := range map[string]int{"": http.StatusUnauthorized, "Bearer secret": http.StatusOK} {
+		request, err := http.NewRequestWithContext(t.Context(), "POST", url+"/v1/completions", strings.NewReader(`{"prompt": "a"}`))
+		require.NoError(t, err)
+		if authorization != "" {
+			request.Header.Set("Authorization", authorization)
+		}
+		response, err := http.DefaultClient.Do(request)
+		require.NoError(t, err)
+		require.NoError(t, response.Body.Close())
+		require.Equal(t, want, response.StatusCode)
+	}
+	require.NoError(t, cmd.Process.Signal(syscall.SIGTERM))
+	require.Zero(t, exitCodeOf(t, cmd, out), out)
 }
 
 func TestSimReplay(t *testing.T) {

@@ -152,8 +152,8 @@ func (o *proxyFlags) add(f *pflag.FlagSet) {
 	f.StringVar(&o.tlsKey, "tls-key", "", "PEM `file` with the certificate's private key")
 	f.StringVar(&o.clientKeys, "api-key-file", "", "`file` of accepted client API keys, one per line")
 	f.StringVar(&o.engineKey, "engine-key-file", "", "`file` with the instances' API key, or several while it changes (default: OPENAI_API_KEY)")
-	f.BoolVar(&c.PrivateKey, "private-engine-key", false,
-		"use that key only for the proxy's own calls and for clients of --api-key-file; otherwise clients without a key get in with it")
+	f.BoolVar(&c.PrivateKey, "private-engine-key", true,
+		"use that key only for the proxy's own calls and for clients of --api-key-file; with false, clients without a key get in with it")
 	f.Var(routesValue{&c.PassRoutes}, "pass-route", "also pass this `path` to the instances, and with a final /* all below it; may be repeated")
 	for _, r := range proxyRoles {
 		f.Var(instancesValue{givenInstance{flag: r.flag, role: r.role}, f, &o.instances}, r.flag, r.about+"; may be repeated")

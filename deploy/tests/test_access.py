@@ -140,7 +140,9 @@ def test_the_notes():
         return {words for words in ("NetworkPolicy is off", "rdma.hostNetwork", "admits no scraper") if words in text}
 
     host, monitor = {"enabled": True, "hostNetwork": True}, {"serviceMonitor": True}
-    assert warnings() == warnings(rdma=host, monitoring=monitor) == warnings(**SHAPES["router"]) == {"NetworkPolicy is off"}
+    assert not warnings() and of_kind(render({}), "NetworkPolicy")
+    for values in {}, {"rdma": host, "monitoring": monitor}, SHAPES["router"]:
+        assert warnings(**values | {"networkPolicy": {"enabled": False}}) == {"NetworkPolicy is off"}
     assert warnings(networkPolicy=ON, rdma=host) == {"rdma.hostNetwork"}
     assert warnings(networkPolicy=ON, monitoring=monitor) == {"admits no scraper"}
     assert not warnings(networkPolicy=POLICY, monitoring=monitor, rdma=ON)
@@ -272,6 +274,7 @@ def test_an_earlier_releases_values(reused, shape):
         return [o for o in deployment if o["kind"] != "Secret"]
 
     for more in {}, {"networkPolicy": ON, "encrypt": True, "monitoring": {"serviceMonitor": True, "alerts": True}}:
-        kept = {"drainSeconds": 300}  # the earlier default, which Helm hands over like a value that the user has set
+        kept = {"drainSeconds": 300}  # the earlier defaults, which Helm hands over like values that the user has set
+        kept["networkPolicy"] = (shape | more).get("networkPolicy", {"enabled": False})
         assert without_secrets(render(shape | more, chart=reused)) == without_secrets(render(shape | more | kept))
         assert notes(shape | more, chart=reused) == notes(shape | more | kept)

@@ -12,7 +12,7 @@ import (
 
 // This file decides which of the proxy's own API keys an engine is sent, and for which requests.
 
-const keyAdvice = "give the instance's API key with --engine-key-file, and add --private-engine-key"
+const keyAdvice = "give the instance's API key with --engine-key-file"
 
 // maxDenials is how often a request outside the scheduler is sent again after the proxy's key was refused.
 const maxDenials = 16

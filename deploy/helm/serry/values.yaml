@@ -14,7 +14,7 @@ assignedUser: false
 # It needs a network plugin that enforces policies. The three lists have a NetworkPolicy's peers: podSelector, namespaceSelector or ipBlock.
 networkPolicy:
   # The engines, the master and the store then admit only the release's pods, scrapers and peers.
-  enabled: false
+  enabled: true
   # Who reaches the proxy, besides those. null admits everyone, and an empty list nobody else.
   clients: null
   # Who reaches the ports with metrics. An engine serves its API on that port too, and the master lists the store's keys there.
@@ -50,8 +50,7 @@ engine:
   # For example a claim with the model, or one that is mounted at HF_HOME, so that the model is downloaded once.
   volumes: []
   volumeMounts: []
-  # A Secret with the key api-key. The engines then demand that key, and the proxy sends it.
-  # Also set proxy.apiKeysSecret, or put --private-engine-key into proxy.args: otherwise clients need no key.
+  # A Secret with the key api-key. The engines then demand that key. Clients must send it, unless you set proxy.apiKeysSecret.
   keySecret: ""
   # Time to download and load the model.
   startupSeconds: 1800

@@ -25,7 +25,7 @@ experts are copied between the others, and its streams go on elsewhere.
 
 --proxy-NAME VALUE gives the proxy its flag --NAME (see serry proxy --help), such as --proxy-tls-cert, --proxy-tls-key,
 --proxy-api-key-file, --proxy-retries and --proxy-stall-timeout. A proxy that dies is restarted.
-If the ranks have an --api-key, add --proxy-engine-key-file FILE and --proxy-private-engine-key=true.
+If the ranks have an --api-key, add --proxy-engine-key-file FILE.
 
 For a group of prefillers or of decoders, give vLLM's --kv-transfer-config and --rank-port, and name each rank to another serry proxy.
 The ranks of a host have the bootstrap ports from VLLM_MOONCAKE_BOOTSTRAP_PORT (8998) upwards.

@@ -102,7 +102,7 @@ const checkService = "make an ordinary chat work first; the proxy's log says why
 // adviseService returns what to do about a request that has failed without a cut.
 func adviseService(problem string) string {
 	if lower := strings.ToLower(problem); strings.Contains(lower, "401") || strings.Contains(lower, "api key") {
-		return "set OPENAI_API_KEY to a client's key, and give the proxy the engines' key with --engine-key-file and --private-engine-key"
+		return "set OPENAI_API_KEY to a client's key, and give the proxy the engines' key with --engine-key-file"
 	}
 	return checkService
 }
