@@ -9,10 +9,10 @@ mkdir -p "$out"
 out=$(cd "$out" && pwd)
 cd "$here"
 # The etcd client, with its gRPC, protobuf and logger, is large and never on a hot path. It is compiled without inlining to keep the
-# library small, and without gRPC's tracing. TLS and X.509 are not inlined either: their ciphers are in other packages.
+# library small, and without gRPC's tracing. HTTP, TLS and X.509 are not inlined either: the ciphers are in other packages.
 CGO_ENABLED=1 go build -buildmode=c-shared -trimpath -tags grpcnotrace -gcflags 'go.etcd.io/...=-l' -gcflags 'google.golang.org/...=-l' \
   -gcflags 'go.uber.org/...=-l' -gcflags 'golang.org/x/net/...=-l' -gcflags 'github.com/prometheus/...=-l' \
-  -gcflags 'crypto/tls=-l' -gcflags 'crypto/x509=-l' \
+  -gcflags 'crypto/tls=-l' -gcflags 'crypto/x509=-l' -gcflags 'net/http/...=-l' \
   -ldflags "-s -w -extldflags '-Wl,-soname,libserry.so.0 -Wl,-wrap,pthread_create -Wl,--version-script=$here/exports.map'" "$@" -o "$out/libserry.so.0" .
 rm -f "$out/libserry.so.h" # what cgo made of the Go functions: serry.h is the header
 

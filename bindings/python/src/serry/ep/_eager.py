@@ -17,7 +17,7 @@ from . import _abi, _autograd, _checks, _padded
 from ._channel import Channel
 from ._errors import StepFailed, c_text, detached
 from ._handle import Handle, handle_of, refuse_combine, step_of
-from ._kernels import EventOverlap, LazyEvent
+from ._kernels import EventOverlap, LazyEvent, no_event
 
 if TYPE_CHECKING:
     from .._torch import Batch, Step
@@ -37,7 +37,7 @@ def dispatch(channel: Channel, batch: Batch, experts: int, with_hook: bool, renu
         handle._renumbering = renumbering
     if batch.needs_epilogue:
         rows, scales = _epilogue(batch, handle, rows, scales, counts)
-    event = EventOverlap(None if counts.is_cpu else LazyEvent(counts.get_device()))
+    event = no_event() if counts.is_cpu else EventOverlap(LazyEvent(counts.get_device()))
     return rows if scales is None else (rows, scales), counts, handle, event, step.arrive if with_hook else None
 
 
@@ -87,7 +87,7 @@ def combine(
         sums = _autograd.after_weighted_combine(handle, x, weights, sums)
     elif with_hook and torch.is_grad_enabled():
         hook = functools.partial(_complete_with_gradients, step, [(handle, x, weights, sums)])
-    return sums, EventOverlap(None if sums.is_cpu else LazyEvent(sums.get_device())), hook
+    return sums, no_event() if sums.is_cpu else EventOverlap(LazyEvent(sums.get_device())), hook
 
 
 def _complete_with_gradients(step: Step, once: list[tuple[Any, ...]]) -> None:

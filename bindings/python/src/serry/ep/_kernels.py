@@ -5,6 +5,7 @@ Work on CPU tensors has ended when its call or hook returns. On a GPU the exchan
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -95,6 +96,10 @@ class EventOverlap:
 
     def __exit__(self, *_: object) -> None:
         self.current_stream_wait()
+
+
+#: Returns an EventOverlap with the defaults, without the call of its __init__.
+no_event: Callable[[], EventOverlap] = functools.partial(object.__new__, EventOverlap)
 
 
 class Config:
