@@ -97,8 +97,8 @@ def test_without_lists_only_the_proxy_is_open(shape):
     assert not reached(deployment, "team") and not reached(deployment, "elsewhere")
 
 
-def test_the_policy_is_off_by_default():
-    assert reached("default", "elsewhere") == listeners("default")
+def test_strangers_reach_only_the_proxy_by_default():
+    assert reached("default", "elsewhere") == {("proxy", 8000)} < listeners("default")
 
 
 @pytest.mark.parametrize("shape", ["selector", "router"])

@@ -245,7 +245,7 @@ def stubs(rank):
         if not hasattr(dist, "_reconfigure"):
             said.pop("apart", None)
         has = getattr(real, "__members__", None) or vars(real)
-        assert set(said) - {"__init__"} == {name for name in has if not name.startswith("_")}, real
+        assert set(said) - {"__init__"} == {name for name in has if not name.startswith("_") or name in ("__enter__", "__exit__")}, real
         for name, n in said.items():
             if isinstance(n, ast.ClassDef):
                 assert all(issubclass(has[name], eval(ast.unparse(b), names)) for b in n.bases), name
