@@ -212,15 +212,19 @@ def test_operators_settings_reach_the_pods():
     assert users == {"prefill": 1000, "decode": 1000, "proxy": 65532, "master": 65532, "store": 65532}
 
 
+def decoder(values):
+    return next(o for o in of_kind(render(values), "Deployment") if o["metadata"]["name"].endswith("decode"))["spec"]["template"]
+
+
 def test_variables_are_strings():
     given = [{"name": "A", "value": 2000000}, {"name": "B", "value": False}, {"name": "C", "value": "2"}]
-    pod = next(o for o in of_kind(render({"decode": {"env": given}}), "Deployment") if o["metadata"]["name"].endswith("decode"))["spec"]["template"]
+    pod = decoder({"decode": {"env": given}})
     assert [e["value"] for e in container(pod)["env"] if len(e["name"]) == 1] == ["2000000", "false", "2"]
 
 
 def test_engines_run_without_root_unless_their_settings_need_it():
     def engine(**values):
-        pod = next(o for o in of_kind(render({"engine": values}), "Deployment") if o["metadata"]["name"].endswith("decode"))["spec"]["template"]
+        pod = decoder({"engine": values})
         security, homes = container(pod)["securityContext"], [e["value"] for e in container(pod)["env"] if e["name"] == "HOME"]
         return security.get("runAsUser"), security.get("runAsNonRoot"), pod["spec"].get("securityContext", {}).get("fsGroup"), homes
 
