@@ -170,7 +170,11 @@ func (h Handle) AwaitReaders(limit time.Duration) bool {
 	if s == nil || s.state != stateDecided {
 		return false
 	}
-	return s.in.results == nil || s.in.results.awaitReaders(limit)
+	spin := readersSpinOnSharedCore
+	if g := s.b.group; g != nil && g.Internal(portKey).CanSpin() {
+		spin = readersSpinOnOwnCore
+	}
+	return s.in.results == nil || s.in.results.awaitReaders(spin, limit)
 }
 
 // Fail makes the step fail on all ranks with *ErrPoisoned. It waits for the outcome and returns it. That is *ErrPoisoned, which wraps

@@ -109,8 +109,11 @@ func (m *rowMemory) alloc(from *collectives.Blocks, use blocks.Use, n int) error
 	return m.commit(0, n)
 }
 
-// readersSpin is how long awaitReaders polls without sleeping.
-const readersSpin = 30 * time.Microsecond
+// How long awaitReaders polls without sleeping. The shortest sleep takes about as long as a step of one token.
+const (
+	readersSpinOnOwnCore    = 300 * time.Microsecond
+	readersSpinOnSharedCore = 30 * time.Microsecond
+)
 
 // neverWoken is the futex word of short sleeps.
 var neverWoken atomic.Uint32
@@ -118,7 +121,7 @@ var neverWoken atomic.Uint32
 // awaitReaders implements Handle.AwaitReaders. The readers are adding up their own sums, so they finish at about the same time as this
 // rank. They wake nobody when they do, so this polls. Yielding would lose the core for a whole time slice on a busy host, and
 // time.Sleep can take a millisecond.
-func (m *rowMemory) awaitReaders(limit time.Duration) bool {
+func (m *rowMemory) awaitReaders(spin, limit time.Duration) bool {
 	if m.block == nil {
 		return true
 	}
@@ -126,7 +129,7 @@ func (m *rowMemory) awaitReaders(limit time.Duration) bool {
 		switch waited := time.Since(start); {
 		case waited > limit:
 			return false
-		case waited > readersSpin:
+		case waited > spin:
 			_, _ = host.FutexWait(&neverWoken, 0, waited/8)
 		}
 	}

@@ -211,6 +211,9 @@ func (p epPort) Sleep(check func() bool) {
 // Remote reports whether the group has a member on another host.
 func (p epPort) Remote() bool { return p.g.comm.Remote() }
 
+// CanSpin reports whether each rank of this host can have a core of its own.
+func (p epPort) CanSpin() bool { return p.g.proc.canSpin() }
+
 // InBackground runs f on a goroutine. A panic in it ends the world.
 func (p epPort) InBackground(f func()) {
 	p.g.proc.ground.Go(func() {
